@@ -74,7 +74,7 @@ pub enum FetchError {
     },
     /// A header is invalid.
     #[error("make a request to {url}")]
-    Make {
+    Build {
         /// The URL.
         url: String,
         /// The cause.
@@ -107,13 +107,13 @@ pub async fn send(request: Request, trust: ServerTrust, bytes_max: usize) -> Res
     let stream = TcpStream::connect((bare, uri.port_u16().unwrap_or(default_port))).await.map_err(failed)?;
     if is_encrypted {
         let stream = tls::connect_to_server(bare, stream, trust, b"http/1.1").await.map_err(failed)?;
-        talk(stream, &uri, request, bytes_max).await
+        send_over(stream, &uri, request, bytes_max).await
     } else {
-        talk(stream, &uri, request, bytes_max).await
+        send_over(stream, &uri, request, bytes_max).await
     }
 }
 
-async fn talk<S>(stream: S, uri: &Uri, request: Request, bytes_max: usize) -> Result<Reply, FetchError>
+async fn send_over<S>(stream: S, uri: &Uri, request: Request, bytes_max: usize) -> Result<Reply, FetchError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -125,7 +125,7 @@ where
         message = message.header(name, value);
     }
     let message = message.body(Full::new(request.body));
-    let message = message.map_err(|source| FetchError::Make { url: url.clone(), source })?;
+    let message = message.map_err(|source| FetchError::Build { url: url.clone(), source })?;
     let read = |reply: Response<Incoming>| async move {
         let status = reply.status().as_u16();
         let body = Limited::new(reply.into_body(), bytes_max).collect().await;

@@ -41,7 +41,7 @@ pub enum JwtError {
     Expired,
     /// The token is not valid yet.
     #[error("it is not valid yet; compare the clocks")]
-    Early,
+    NotYetValid,
     /// The token has another issuer.
     #[error("another issuer made it (claim iss)")]
     Issuer,
@@ -74,7 +74,7 @@ pub struct PublicKeys(Vec<(Option<String>, DecodingKey)>);
 
 /// The requirements for a token.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Expected {
+pub struct Requirements {
     /// The allowed algorithms; empty: all that ring can verify.
     pub algorithms: Vec<Algorithm>,
     /// The token must be of one of these issuers; empty: of any issuer that has the key.
@@ -136,7 +136,7 @@ pub fn key_id(token: &str) -> Result<Option<String>, JwtError> {
 }
 
 /// Verifies the signature, the validity period, the issuer and the audience of a token. Returns its claims.
-pub fn verify(token: &str, keys: &PublicKeys, expected: &Expected) -> Result<Map<String, Value>, JwtError> {
+pub fn verify(token: &str, keys: &PublicKeys, expected: &Requirements) -> Result<Map<String, Value>, JwtError> {
     let _refused_from_the_second_time_on = PROVIDER.install_default();
     let Header { alg, kid, .. } = jsonwebtoken::decode_header(token).map_err(|_| JwtError::Malformed)?;
     let is_allowed = expected.algorithms.is_empty() || expected.algorithms.contains(&alg);
@@ -161,16 +161,16 @@ pub fn verify(token: &str, keys: &PublicKeys, expected: &Expected) -> Result<Map
         match jsonwebtoken::decode::<Map<String, Value>>(token, key, &validation) {
             Ok(found) => return Ok(found.claims),
             Err(error) if *error.kind() == ErrorKind::InvalidSignature => {}
-            Err(error) => refused = why(&error),
+            Err(error) => refused = convert_error(&error),
         }
     }
     Err(refused)
 }
 
-fn why(error: &Error) -> JwtError {
+fn convert_error(error: &Error) -> JwtError {
     match error.kind() {
         ErrorKind::ExpiredSignature => JwtError::Expired,
-        ErrorKind::ImmatureSignature => JwtError::Early,
+        ErrorKind::ImmatureSignature => JwtError::NotYetValid,
         ErrorKind::InvalidIssuer => JwtError::Issuer,
         ErrorKind::InvalidAudience => JwtError::Audience,
         ErrorKind::MissingRequiredClaim(claim) | ErrorKind::InvalidClaimFormat(claim) => JwtError::Claim(claim.clone()),
@@ -180,56 +180,58 @@ fn why(error: &Error) -> JwtError {
 
 static PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_: &Algorithm, _: &EncodingKey| Err(ErrorKind::UnsupportedAlgorithm.into()),
-    verifier_factory: |algorithm, key| Ok(Box::new(Checking { algorithm: *algorithm, key: key.clone() })),
+    verifier_factory: |algorithm, key| Ok(Box::new(RingVerifier { algorithm: *algorithm, key: key.clone() })),
     key_utils: KeyUtils::new_unimplemented(),
 };
 
 /// Verifies signatures with one key and one algorithm.
-struct Checking {
+struct RingVerifier {
     algorithm: Algorithm,
     key: DecodingKey,
 }
 
 /// An algorithm in the terms of ring.
-enum Known {
+enum RingAlgorithm {
     Rsa(&'static RsaParameters),
     Other(&'static dyn VerificationAlgorithm),
 }
 
-fn known(algorithm: Algorithm) -> JwtResult<Known> {
+fn ring_algorithm(algorithm: Algorithm) -> JwtResult<RingAlgorithm> {
     Ok(match algorithm {
-        Algorithm::RS256 => Known::Rsa(&RSA_PKCS1_2048_8192_SHA256),
-        Algorithm::RS384 => Known::Rsa(&RSA_PKCS1_2048_8192_SHA384),
-        Algorithm::RS512 => Known::Rsa(&RSA_PKCS1_2048_8192_SHA512),
-        Algorithm::PS256 => Known::Rsa(&RSA_PSS_2048_8192_SHA256),
-        Algorithm::PS384 => Known::Rsa(&RSA_PSS_2048_8192_SHA384),
-        Algorithm::PS512 => Known::Rsa(&RSA_PSS_2048_8192_SHA512),
-        Algorithm::ES256 => Known::Other(&ECDSA_P256_SHA256_FIXED),
-        Algorithm::ES384 => Known::Other(&ECDSA_P384_SHA384_FIXED),
-        Algorithm::EdDSA => Known::Other(&ED25519),
+        Algorithm::RS256 => RingAlgorithm::Rsa(&RSA_PKCS1_2048_8192_SHA256),
+        Algorithm::RS384 => RingAlgorithm::Rsa(&RSA_PKCS1_2048_8192_SHA384),
+        Algorithm::RS512 => RingAlgorithm::Rsa(&RSA_PKCS1_2048_8192_SHA512),
+        Algorithm::PS256 => RingAlgorithm::Rsa(&RSA_PSS_2048_8192_SHA256),
+        Algorithm::PS384 => RingAlgorithm::Rsa(&RSA_PSS_2048_8192_SHA384),
+        Algorithm::PS512 => RingAlgorithm::Rsa(&RSA_PSS_2048_8192_SHA512),
+        Algorithm::ES256 => RingAlgorithm::Other(&ECDSA_P256_SHA256_FIXED),
+        Algorithm::ES384 => RingAlgorithm::Other(&ECDSA_P384_SHA384_FIXED),
+        Algorithm::EdDSA => RingAlgorithm::Other(&ED25519),
         _ => return Err(ErrorKind::UnsupportedAlgorithm.into()),
     })
 }
 
-impl Verifier<Vec<u8>> for Checking {
+impl Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
-        let checked = match (known(self.algorithm).map_err(signature::Error::from_source)?, self.key.kind()) {
-            (Known::Rsa(parameters), DecodingKeyKind::RsaModulusExponent { n, e }) => {
+        let checked = match (ring_algorithm(self.algorithm).map_err(signature::Error::from_source)?, self.key.kind()) {
+            (RingAlgorithm::Rsa(parameters), DecodingKeyKind::RsaModulusExponent { n, e }) => {
                 RsaPublicKeyComponents { n, e }.verify(parameters, message, signature)
             }
-            (Known::Rsa(parameters), DecodingKeyKind::SecretOrDer(der)) => {
+            (RingAlgorithm::Rsa(parameters), DecodingKeyKind::SecretOrDer(der)) => {
                 UnparsedPublicKey::new(parameters, der).verify(message, signature)
             }
-            (Known::Other(algorithm), DecodingKeyKind::SecretOrDer(point)) => {
+            (RingAlgorithm::Other(algorithm), DecodingKeyKind::SecretOrDer(point)) => {
                 UnparsedPublicKey::new(algorithm, point).verify(message, signature)
             }
-            (Known::Other(_), DecodingKeyKind::RsaModulusExponent { .. }) => return Err(signature::Error::new()),
+            (RingAlgorithm::Other(_), DecodingKeyKind::RsaModulusExponent { .. }) => {
+                return Err(signature::Error::new());
+            }
         };
         checked.map_err(|_| signature::Error::new())
     }
 }
 
-impl JwtVerifier for Checking {
+impl JwtVerifier for RingVerifier {
     fn algorithm(&self) -> Algorithm {
         self.algorithm
     }

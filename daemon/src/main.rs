@@ -1,10 +1,10 @@
 //! konsuld runs one node from its start to its end.
 
 use clap::Parser;
-use konsuld::config::{Args, Loaded, Printed};
-use konsuld::node::{AgentHost, End, Node, NodeError, TraceCollector, offline};
+use konsuld::config::{Args, LoadedConfig, PrintOutput};
+use konsuld::node::{AgentHost, ExitReason, Node, NodeError, TraceCollector, offline};
 use konsuld::open_files;
-use konsuld::shutdown::{self, Hangups};
+use konsuld::shutdown::{self, ReloadSignals};
 use konsuld::storage;
 use konsuld::telemetry::{self, trace};
 use rustix::fs::Mode;
@@ -42,7 +42,7 @@ fn main() -> ExitCode {
         return failed(&error, BAD_CONFIG);
     }
     if !args.runs_node() {
-        return without_node(&args);
+        return run_without_node(&args);
     }
     let (raft, http) = match (runtime("raft"), runtime("http")) {
         (Ok(raft), Ok(http)) => (raft, http),
@@ -54,7 +54,7 @@ fn main() -> ExitCode {
         Ok(hangups) => hangups,
         Err(error) => return failed(&error, FAILED),
     };
-    let loaded = match Loaded::load(&args) {
+    let loaded = match LoadedConfig::load(&args) {
         Ok(loaded) => loaded,
         Err(error) => return failed(&error, BAD_CONFIG),
     };
@@ -87,11 +87,11 @@ fn main() -> ExitCode {
 }
 
 /// Prints something or works on files, without running a node.
-fn without_node(args: &Args) -> ExitCode {
+fn run_without_node(args: &Args) -> ExitCode {
     if let Some(work) = &args.offline {
         return offline::run(work, args);
     }
-    let Printed { text, warnings } = match args.print() {
+    let PrintOutput { text, warnings } = match args.print() {
         Ok(printed) => printed,
         Err(error) => return failed(&error, BAD_CONFIG),
     };
@@ -113,7 +113,7 @@ fn runtime(name: &str) -> io::Result<Runtime> {
     Builder::new_multi_thread().worker_threads(threads).thread_name(name).enable_all().build()
 }
 
-async fn run(loaded: Loaded, http: &Handle, stop: CancellationToken, hangups: Hangups) -> ExitCode {
+async fn run(loaded: LoadedConfig, http: &Handle, stop: CancellationToken, hangups: ReloadSignals) -> ExitCode {
     let agent = stop.run_until_cancelled(AgentHost::find(loaded.config())).await;
     match agent.unwrap_or(Err(NodeError::Stopped)) {
         _ if stop.is_cancelled() => return ExitCode::SUCCESS,
@@ -147,16 +147,16 @@ async fn run(loaded: Loaded, http: &Handle, stop: CancellationToken, hangups: Ha
     if end.drains() {
         running.drain().await;
     }
-    ended(end, &stop)
+    exit_or_restart(end, &stop)
 }
 
 /// Runs a host that belongs to a cluster without being a member.
 async fn run_agent(
     host: AgentHost,
-    loaded: Loaded,
+    loaded: LoadedConfig,
     http: &Handle,
     stop: CancellationToken,
-    hangups: Hangups,
+    hangups: ReloadSignals,
 ) -> ExitCode {
     let running = match host.start(loaded, http, hangups).await {
         Ok(running) => running,
@@ -167,19 +167,19 @@ async fn run_agent(
     let end = running.until_stopped(&stop).await;
     // An operator may have given a token for the next start to a host that leaves.
     let has_token = running.drain().await;
-    ended(if has_token && end == End::Left { End::StartsAgain } else { end }, &stop)
+    exit_or_restart(if has_token && end == ExitReason::Left { ExitReason::Restart } else { end }, &stop)
 }
 
 /// Returns the exit code, or starts this binary again.
-fn ended(end: End, stop: &CancellationToken) -> ExitCode {
+fn exit_or_restart(end: ExitReason, stop: &CancellationToken) -> ExitCode {
     match end {
-        End::Requested => ExitCode::SUCCESS,
-        End::StartsAgain => start_again(stop),
+        ExitReason::Requested => ExitCode::SUCCESS,
+        ExitReason::Restart => start_again(stop),
         // Without a service manager, the exit code is that of every removed host.
-        End::Left if std::env::var_os("NOTIFY_SOCKET").is_some() => ExitCode::from(LEFT),
-        End::Left | End::Removed | End::Excluded => ExitCode::from(REMOVED),
-        End::TooOld => ExitCode::from(TOO_OLD),
-        End::Failed => ExitCode::from(FAILED),
+        ExitReason::Left if std::env::var_os("NOTIFY_SOCKET").is_some() => ExitCode::from(LEFT),
+        ExitReason::Left | ExitReason::Removed | ExitReason::Excluded => ExitCode::from(REMOVED),
+        ExitReason::TooOld => ExitCode::from(TOO_OLD),
+        ExitReason::Failed => ExitCode::from(FAILED),
     }
 }
 
@@ -191,7 +191,7 @@ fn start_again(stop: &CancellationToken) -> ExitCode {
     if stop.is_cancelled() {
         return ExitCode::SUCCESS;
     }
-    match shutdown::start_again() {
+    match shutdown::restart_process() {
         // The service manager treats this exit code as a failure, and restarts the process.
         Ok(()) => ExitCode::from(FAILED),
         Err(error) => failed(&error, FAILED),

@@ -43,44 +43,44 @@ pub fn on_signal() -> Result<CancellationToken, ShutdownError> {
 /// Receives SIGHUPs and equivalent requests. As long as it exists, SIGHUP does not end the process, and a signal that arrives
 /// between two calls is not lost.
 #[derive(Debug)]
-pub struct Hangups {
+pub struct ReloadSignals {
     signal: Signal,
-    requests: mpsc::Receiver<ReloadAnswer>,
-    sender: mpsc::Sender<ReloadAnswer>,
+    requests: mpsc::Receiver<ReloadResponse>,
+    sender: mpsc::Sender<ReloadResponse>,
 }
 
 /// Receives the result of a reload: an error describes the problems.
-pub type ReloadAnswer = oneshot::Sender<Result<(), String>>;
+pub type ReloadResponse = oneshot::Sender<Result<(), String>>;
 
 /// Sends requests that are equivalent to a SIGHUP, and returns their results. It is cheap to clone.
 #[derive(Debug, Clone)]
-pub struct ReloadRequests(mpsc::Sender<ReloadAnswer>);
+pub struct ReloadRequests(mpsc::Sender<ReloadResponse>);
 
 impl ReloadRequests {
     /// Requests a reload, and returns when it is complete.
     pub async fn request(&self) -> Result<(), String> {
-        let (answer, done) = oneshot::channel();
+        let (response, done) = oneshot::channel();
         let stopping = || "this node is stopping".to_owned();
-        self.0.send(answer).await.map_err(|_closed| stopping())?;
+        self.0.send(response).await.map_err(|_closed| stopping())?;
         done.await.unwrap_or_else(|_closed| Err(stopping()))
     }
 }
 
 /// Starts to receive SIGHUPs, and to ignore the user-defined signals, which scripts for Consul send. Must be called inside the runtime.
-pub fn hangups() -> Result<Hangups, ShutdownError> {
+pub fn hangups() -> Result<ReloadSignals, ShutdownError> {
     for (name, kind) in [("SIGUSR1", SignalKind::user_defined1()), ("SIGUSR2", SignalKind::user_defined2())] {
         // The handler stays installed without its receiver.
         drop(signal(kind).map_err(|source| ShutdownError { signal: name, source })?);
     }
     let signal = signal(SignalKind::hangup()).map_err(|source| ShutdownError { signal: "SIGHUP", source })?;
     let (sender, requests) = mpsc::channel(1);
-    Ok(Hangups { signal, requests, sender })
+    Ok(ReloadSignals { signal, requests, sender })
 }
 
-impl Hangups {
+impl ReloadSignals {
     /// Waits for the next signal or request. Several signals in quick succession count as one. `None` stands for a signal, which
     /// needs no response.
-    pub async fn next(&mut self) -> Option<ReloadAnswer> {
+    pub async fn next(&mut self) -> Option<ReloadResponse> {
         tokio::select! {
             // `recv` returns `None` only when the runtime ends, and this task ends with it.
             _signal = self.signal.recv() => None,
@@ -96,7 +96,7 @@ impl Hangups {
 
 /// Replaces this process by a new run of the program with the same arguments. Only its standard streams remain. Returns an error if
 /// this fails. Returns at once if there is a service manager, which holds the sockets and restarts the service itself.
-pub fn start_again() -> io::Result<()> {
+pub fn restart_process() -> io::Result<()> {
     if std::env::var_os("NOTIFY_SOCKET").is_some() {
         return Ok(());
     }

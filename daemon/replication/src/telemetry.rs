@@ -123,10 +123,13 @@ impl LogFilter {
 
 /// Returns a directive for each module to which a part has moved since 0.3.0, so that existing filters select the same lines.
 fn new_names(directive: &str) -> impl Iterator<Item = String> {
-    const MOVES: [(&str, &str); 3] = [
+    const MOVES: [(&str, &str); 6] = [
         ("konsuld::agent", "konsuld::checks"),
+        ("konsuld::cluster::identity::authority", "konsuld::cluster::identity::cluster_ca"),
         ("konsuld::http::", "konsuld::http::proxy::"),
         ("konsuld::http::", "konsuld::http::routes::"),
+        ("konsuld::node::authority", "konsuld::node::ca_setup"),
+        ("konsuld::node::opening", "konsuld::node::client_gate"),
     ];
     MOVES.iter().filter_map(move |(old, new)| Some(format!("{new}{}", directive.strip_prefix(old)?)))
 }
@@ -285,9 +288,11 @@ mod tests {
 
     #[test]
     fn a_moved_module_is_selected_by_its_former_name() {
-        let filter: LogFilter = "info,konsuld::agent=debug,konsuld::http::kv=debug".parse().unwrap();
+        let filter: LogFilter =
+            "info,konsuld::agent=debug,konsuld::http::kv=debug,konsuld::node::opening=debug".parse().unwrap();
         let is_selected = |part| filter.targets().would_enable(part, &tracing::Level::DEBUG);
         assert!(is_selected("konsuld::checks::runner") && is_selected("konsuld::http::routes::kv"));
+        assert!(is_selected("konsuld::node::client_gate"));
         assert!(!is_selected("konsuld::http::routes::txn"));
     }
 

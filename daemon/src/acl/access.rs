@@ -1,8 +1,8 @@
 //! Looks up the permissions of a client.
 
-use super::guard::{Denied, Guard, Watch};
+use super::guard::{Denied, Guard, WatchMode};
 use super::issuers::Issuers;
-use super::refusals::{Missing, Refusal, Refusals};
+use super::refusals::{MissingPermission, Refusal, Refusals};
 use crate::clock::Clock;
 use konsul_api::sync::lock;
 use konsul_state::{ANONYMOUS, AclMode, Index, Permissions, ResolvedToken, StateError, View};
@@ -22,7 +22,7 @@ pub enum Principal {
     /// An administrator of the host, on its admin socket.
     Administrator,
     /// A client that presents no token.
-    Anybody,
+    Anonymous,
     /// A client of DNS. It has the permissions of the role for DNS, and without that role those of the anonymous token.
     Dns,
     /// A client that presents a token; this is the SHA-256 of the token's secret.
@@ -32,15 +32,15 @@ pub enum Principal {
 /// The client as far as the response to a request depends on it. Clients with equal values share cached responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Caller {
-    who: Principal,
+    principal: Principal,
     /// The client's address. Set only while access control is in watch mode, which records the missing permissions of each client.
     from: Option<IpAddr>,
 }
 
 impl Caller {
     /// Returns the client without an address.
-    pub fn of(who: Principal) -> Caller {
-        Caller { who, from: None }
+    pub fn of(principal: Principal) -> Caller {
+        Caller { principal, from: None }
     }
 }
 
@@ -64,13 +64,13 @@ struct Shared {
     clock: Clock,
     refusals: Refusals,
     issuers: Issuers,
-    is_watched: AtomicBool,
-    known: Mutex<Known>,
+    is_watch_mode: AtomicBool,
+    cache: Mutex<HolderCache>,
 }
 
 /// Compiled permissions as of one index. A value of `None` means that the token is unknown.
 #[derive(Debug, Default)]
-struct Known {
+struct HolderCache {
     index: Index,
     holders: HashMap<Principal, Option<Arc<ResolvedToken>>>,
 }
@@ -85,8 +85,8 @@ impl Access {
             clock,
             refusals,
             issuers: Issuers::new(clock),
-            is_watched: AtomicBool::new(false),
-            known: Mutex::default(),
+            is_watch_mode: AtomicBool::new(false),
+            cache: Mutex::default(),
         }))
     }
 
@@ -101,47 +101,47 @@ impl Access {
     }
 
     /// Returns the same client with its address, if the address matters (see [`Caller`]).
-    pub fn seen_from(&self, asker: Caller, from: Option<IpAddr>) -> Caller {
-        Caller { from: from.filter(|_| self.0.is_watched.load(Ordering::Relaxed)), ..asker }
+    pub fn with_address(&self, caller: Caller, from: Option<IpAddr>) -> Caller {
+        Caller { from: from.filter(|_| self.0.is_watch_mode.load(Ordering::Relaxed)), ..caller }
     }
 
     /// Records a request that was refused for lack of a permission.
-    pub fn refused(&self, denied: &Denied, from: Option<IpAddr>) {
+    pub fn record_denial(&self, denied: &Denied, from: Option<IpAddr>) {
         let Denied { accessor, missing } = denied.clone();
-        self.0.refusals.note(Refusal { accessor, from, missing }, self.0.clock.wall().as_millis());
+        self.0.refusals.record(Refusal { accessor, from, missing }, self.0.clock.wall().as_millis());
     }
 
     /// Records that a client presented an unknown token.
-    pub fn refused_unknown(&self, from: Option<IpAddr>) {
-        self.refused(&Denied { accessor: [0; 16], missing: Missing::token() }, from);
+    pub fn record_unknown_token(&self, from: Option<IpAddr>) {
+        self.record_denial(&Denied { accessor: [0; 16], missing: MissingPermission::token() }, from);
     }
 
     /// Returns what the client may do, as of this view of the state.
-    pub fn guard(&self, asker: Caller, view: &View) -> Result<Guard, AccessError> {
+    pub fn guard(&self, caller: Caller, view: &View) -> Result<Guard, AccessError> {
         let mode = view.acl_mode()?;
         let is_watched = mode == AclMode::Watch;
-        if self.0.is_watched.load(Ordering::Relaxed) != is_watched {
-            self.0.is_watched.store(is_watched, Ordering::Relaxed);
+        if self.0.is_watch_mode.load(Ordering::Relaxed) != is_watched {
+            self.0.is_watch_mode.store(is_watched, Ordering::Relaxed);
         }
-        if mode == AclMode::Off || asker.who == Principal::Administrator {
-            return Ok(Guard::OPEN);
+        if mode == AclMode::Off || caller.principal == Principal::Administrator {
+            return Ok(Guard::ALLOW_ALL);
         }
         let index = view.acl_index()?;
         let now_ms = self.0.clock.wall().as_millis();
-        let holder = self.holder(asker.who, index, view)?;
+        let holder = self.holder(caller.principal, index, view)?;
         let holder = holder.filter(|holder| holder.expires_ms == 0 || now_ms < holder.expires_ms);
         if is_watched {
             let nobody =
                 || Arc::new(ResolvedToken { accessor: [0; 16], permissions: Permissions::default(), expires_ms: 0 });
             let holder = holder.unwrap_or_else(nobody);
-            let watch = Watch { refusals: self.0.refusals.clone(), from: asker.from, clock: self.0.clock };
+            let watch = WatchMode { refusals: self.0.refusals.clone(), from: caller.from, clock: self.0.clock };
             return Ok(Guard::of(holder, index, Some(watch)));
         }
         Ok(Guard::of(holder.ok_or(AccessError::Unknown)?, index, None))
     }
 
     fn holder(&self, who: Principal, index: Index, view: &View) -> Result<Option<Arc<ResolvedToken>>, StateError> {
-        let known = || lock(&self.0.known);
+        let known = || lock(&self.0.cache);
         {
             let known = known();
             if known.index == index
@@ -159,7 +159,7 @@ impl Access {
         };
         let mut known = known();
         if known.index < index || known.holders.len() >= HOLDERS_MAX {
-            *known = Known { index, holders: HashMap::new() };
+            *known = HolderCache { index, holders: HashMap::new() };
         }
         // The view may be older than the cached permissions.
         if known.index == index {

@@ -1,6 +1,6 @@
 //! The permissions of one client as of one view of the state.
 
-use super::refusals::{Missing, Refusal, Refusals};
+use super::refusals::{MissingPermission, Refusal, Refusals};
 use crate::clock::Clock;
 use konsul_api::acl::{AgentPermissions, AgentRule};
 use konsul_state::{Check, Index, Instance, Level, Permissions, ResolvedToken, Resource, Rule, Service};
@@ -17,12 +17,12 @@ pub struct Denied {
     /// Accessor of the client's token.
     pub accessor: [u8; 16],
     /// The permission that the client lacks.
-    pub missing: Missing,
+    pub missing: MissingPermission,
 }
 
 /// How much of a resource a client may see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sight {
+pub enum Visibility {
     Everything,
     Part,
     Nothing,
@@ -30,21 +30,21 @@ pub enum Sight {
 
 /// Decides whether a client may do something. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Guard(Option<Judging>);
+pub struct Guard(Option<Enforcement>);
 
 #[derive(Debug, Clone)]
-struct Judging {
+struct Enforcement {
     holder: Arc<ResolvedToken>,
     /// Index of the last change of the permissions.
     index: Index,
     /// Set in watch mode: missing permissions are recorded, and the request is allowed.
-    watch: Option<Watch>,
+    watch: Option<WatchMode>,
     /// Whether a list left out elements that the client may not see.
     has_hidden: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Watch {
+pub(super) struct WatchMode {
     pub(super) refusals: Refusals,
     pub(super) from: Option<IpAddr>,
     pub(super) clock: Clock,
@@ -52,17 +52,17 @@ pub(super) struct Watch {
 
 impl Guard {
     /// Allows everything, without any check.
-    pub const OPEN: Guard = Guard(None);
+    pub const ALLOW_ALL: Guard = Guard(None);
 
     /// Creates a guard that refuses requests for which the holder has no permission. With `watch`, it allows them and only records them.
-    pub(super) fn of(holder: Arc<ResolvedToken>, index: Index, watch: Option<Watch>) -> Guard {
-        Guard(Some(Judging { holder, index, watch, has_hidden: Arc::default() }))
+    pub(super) fn of(holder: Arc<ResolvedToken>, index: Index, watch: Option<WatchMode>) -> Guard {
+        Guard(Some(Enforcement { holder, index, watch, has_hidden: Arc::default() }))
     }
 
     /// Creates the same guard as that of the server which described these permissions.
-    pub fn from_agent_rights(rights: &AgentPermissions) -> Guard {
-        if rights.open {
-            return Guard::OPEN;
+    pub fn from_agent_permissions(permissions: &AgentPermissions) -> Guard {
+        if permissions.open {
+            return Guard::ALLOW_ALL;
         }
         let rule = |rule: &AgentRule| {
             // A newer server may have more kinds of resources, which nothing here needs, and more levels, which must not allow anything.
@@ -70,28 +70,28 @@ impl Guard {
             let level = Level::from_word(&rule.level).unwrap_or(Level::Deny);
             Some(Rule { resource, name: rule.name.clone(), is_prefix: rule.is_prefix, level })
         };
-        let rules: Vec<Rule> = rights.rules.iter().filter_map(rule).collect();
+        let rules: Vec<Rule> = permissions.rules.iter().filter_map(rule).collect();
         let holder = ResolvedToken {
-            accessor: Uuid::try_parse(&rights.accessor).unwrap_or_default().into_bytes(),
-            permissions: Permissions::of(&rules).with_list_level(rights.lists_apart),
-            expires_ms: rights.expires_ms,
+            accessor: Uuid::try_parse(&permissions.accessor).unwrap_or_default().into_bytes(),
+            permissions: Permissions::of(&rules).with_list_level(permissions.lists_apart),
+            expires_ms: permissions.expires_ms,
         };
         Guard::of(Arc::new(holder), Index::ZERO, None)
     }
 
     /// Creates the guard for a client of an agent. In watch mode, missing permissions are recorded in `refusals`.
-    pub fn on_agent(rights: &AgentPermissions, refusals: &Refusals, clock: Clock) -> Guard {
-        if !rights.watched {
-            return Guard::from_agent_rights(rights);
+    pub fn on_agent(permissions: &AgentPermissions, refusals: &Refusals, clock: Clock) -> Guard {
+        if !permissions.watched {
+            return Guard::from_agent_permissions(permissions);
         }
-        let Guard(judging) = Guard::from_agent_rights(&AgentPermissions { open: false, ..rights.clone() });
-        let watch = Some(Watch { refusals: refusals.clone(), from: None, clock });
-        Guard(judging.map(|judging| Judging { watch, ..judging }))
+        let Guard(judging) = Guard::from_agent_permissions(&AgentPermissions { open: false, ..permissions.clone() });
+        let watch = Some(WatchMode { refusals: refusals.clone(), from: None, clock });
+        Guard(judging.map(|judging| Enforcement { watch, ..judging }))
     }
 
     /// Describes the permissions of the client for an agent, which checks them itself.
-    pub fn agent_rights(&self) -> AgentPermissions {
-        let Some(Judging { holder, watch, .. }) = &self.0 else {
+    pub fn agent_permissions(&self) -> AgentPermissions {
+        let Some(Enforcement { holder, watch, .. }) = &self.0 else {
             return AgentPermissions { open: true, ..AgentPermissions::default() };
         };
         let rule = |rule: Rule| AgentRule {
@@ -112,7 +112,7 @@ impl Guard {
     }
 
     /// Returns whether this guard allows everything without a check.
-    pub fn is_open(&self) -> bool {
+    pub fn allows_all(&self) -> bool {
         self.0.is_none()
     }
 
@@ -135,8 +135,8 @@ impl Guard {
 
     /// Checks whether the client has this permission. The name is empty for a `Resource` without names.
     pub fn require(&self, resource: Resource, name: &[u8], level: Level) -> Result<(), Denied> {
-        let missing = || Missing::of(resource, name, false, level);
-        self.judge(|rights| rights.allows(resource, name, level), missing)
+        let missing = || MissingPermission::of(resource, name, false, level);
+        self.authorize(|permissions| permissions.allows(resource, name, level), missing)
     }
 
     /// Returns whether the client has this permission, without recording a missing one: for callers that also accept another permission.
@@ -152,56 +152,56 @@ impl Guard {
 
     /// Like `require`, but for access control itself, and also enforced in watch mode. Otherwise any client could give itself permissions
     /// there, and keep them later.
-    pub fn require_strictly(&self, level: Level) -> Result<(), Denied> {
-        self.insist(Resource::Acl, b"", level)
+    pub fn require_acl(&self, level: Level) -> Result<(), Denied> {
+        self.enforce(Resource::Acl, b"", level)
     }
 
     /// Like `require`, but also enforced in watch mode.
-    pub fn insist(&self, resource: Resource, name: &[u8], level: Level) -> Result<(), Denied> {
-        let Some(Judging { holder, .. }) = &self.0 else { return Ok(()) };
+    pub fn enforce(&self, resource: Resource, name: &[u8], level: Level) -> Result<(), Denied> {
+        let Some(Enforcement { holder, .. }) = &self.0 else { return Ok(()) };
         if holder.permissions.allows(resource, name, level) {
             return Ok(());
         }
-        Err(Denied { accessor: holder.accessor, missing: Missing::of(resource, name, false, level) })
+        Err(Denied { accessor: holder.accessor, missing: MissingPermission::of(resource, name, false, level) })
     }
 
     /// Checks whether the client may delete all keys with this prefix.
     pub fn require_tree(&self, prefix: &[u8]) -> Result<(), Denied> {
-        let missing = || Missing::of(Resource::Key, prefix, true, Level::Write);
-        self.judge(|rights| rights.allows_deleting_tree(prefix), missing)
+        let missing = || MissingPermission::of(Resource::Key, prefix, true, Level::Write);
+        self.authorize(|permissions| permissions.allows_deleting_tree(prefix), missing)
     }
 
     /// Checks whether the client may list the keys with this prefix.
     pub fn require_list(&self, prefix: &[u8]) -> Result<(), Denied> {
-        let missing = || Missing::of(Resource::Key, prefix, true, Level::List);
-        self.judge(|rights| rights.allows_listing(prefix), missing)
+        let missing = || MissingPermission::of(Resource::Key, prefix, true, Level::List);
+        self.authorize(|permissions| permissions.allows_listing(prefix), missing)
     }
 
     /// Returns whether a list of keys with this prefix can contain anything that the client may see.
     pub fn may_list(&self, prefix: &[u8]) -> bool {
-        let Some(Judging { holder, watch: None, .. }) = &self.0 else { return true };
+        let Some(Enforcement { holder, watch: None, .. }) = &self.0 else { return true };
         holder.permissions.may_read_below(Resource::Key, prefix)
     }
 
     /// Returns how much of such a resource the client may see.
-    pub fn sight(&self, resource: Resource) -> Sight {
-        let Some(Judging { holder, watch: None, .. }) = &self.0 else { return Sight::Everything };
+    pub fn visibility(&self, resource: Resource) -> Visibility {
+        let Some(Enforcement { holder, watch: None, .. }) = &self.0 else { return Visibility::Everything };
         match (holder.permissions.allows_reading_tree(resource, b""), holder.permissions.may_read_below(resource, b""))
         {
-            (true, _) => Sight::Everything,
-            (false, true) => Sight::Part,
-            (false, false) => Sight::Nothing,
+            (true, _) => Visibility::Everything,
+            (false, true) => Visibility::Part,
+            (false, false) => Visibility::Nothing,
         }
     }
 
     /// Returns whether the client may see every key with this prefix, whichever exist.
     pub fn shows_tree(&self, prefix: &[u8]) -> bool {
-        let Some(Judging { holder, watch: None, .. }) = &self.0 else { return true };
+        let Some(Enforcement { holder, watch: None, .. }) = &self.0 else { return true };
         holder.permissions.allows_reading_tree(Resource::Key, prefix)
     }
 
     /// Marks the response as one that may lack elements which the client may not see.
-    pub fn hide(&self) {
+    pub fn mark_filtered(&self) {
         self.0.iter().for_each(|judging| judging.has_hidden.store(true, Ordering::Relaxed));
     }
 
@@ -210,16 +210,20 @@ impl Guard {
         self.0.as_ref().is_some_and(|judging| judging.has_hidden.load(Ordering::Relaxed))
     }
 
-    fn judge(&self, is_allowed: impl Fn(&Permissions) -> bool, missing: impl Fn() -> Missing) -> Result<(), Denied> {
-        let Some(Judging { holder, watch, .. }) = &self.0 else { return Ok(()) };
+    fn authorize(
+        &self,
+        is_allowed: impl Fn(&Permissions) -> bool,
+        missing: impl Fn() -> MissingPermission,
+    ) -> Result<(), Denied> {
+        let Some(Enforcement { holder, watch, .. }) = &self.0 else { return Ok(()) };
         if is_allowed(&holder.permissions) {
             return Ok(());
         }
         let (accessor, missing) = (holder.accessor, missing());
         match watch {
             None => Err(Denied { accessor, missing }),
-            Some(Watch { refusals, from, clock }) => {
-                refusals.note(Refusal { accessor, from: *from, missing }, clock.wall().as_millis());
+            Some(WatchMode { refusals, from, clock }) => {
+                refusals.record(Refusal { accessor, from: *from, missing }, clock.wall().as_millis());
                 Ok(())
             }
         }
@@ -229,10 +233,10 @@ impl Guard {
     /// permission is recorded for all resources of that kind, or for the key's top-level prefix.
     fn shows(&self, resource: Resource, name: &[u8]) -> bool {
         let missing = || {
-            let folder = name.iter().position(|byte| *byte == b'/').filter(|_| resource == Resource::Key);
-            Missing::of(resource, &name[..folder.map_or(0, |at| at + 1)], true, Level::Read)
+            let directory = name.iter().position(|byte| *byte == b'/').filter(|_| resource == Resource::Key);
+            MissingPermission::of(resource, &name[..directory.map_or(0, |at| at + 1)], true, Level::Read)
         };
-        let is_shown = self.judge(|rights| rights.allows(resource, name, Level::Read), missing).is_ok();
+        let is_shown = self.authorize(|permissions| permissions.allows(resource, name, Level::Read), missing).is_ok();
         if let (false, Some(judging)) = (is_shown, &self.0) {
             judging.has_hidden.store(true, Ordering::Relaxed);
         }
@@ -256,11 +260,11 @@ impl Guard {
 
     /// Returns whether the client may see this instance and its host in a list.
     pub fn shows_instance(&self, instance: &Instance<'_>) -> bool {
-        self.shows_on(instance.node.value.name, &instance.service.value)
+        self.shows_service_on(instance.node.value.name, &instance.service.value)
     }
 
     /// Returns whether the client may see this service of a host in a list.
-    pub fn shows_on(&self, node: &str, service: &Service<'_>) -> bool {
+    pub fn shows_service_on(&self, node: &str, service: &Service<'_>) -> bool {
         self.shows_node(node) && self.shows_service(service.name)
     }
 
@@ -296,23 +300,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_without_a_server_judges_as_the_server_does() {
+    fn an_agent_authorizes_like_a_server() {
         let rules = r#"key_prefix "app/" { policy = "list" } service "Web" { policy = "write" } operator = "deny""#;
         let permissions = Permissions::of(&Rule::parse(rules).unwrap()).with_list_level(true);
         let holder = Arc::new(ResolvedToken { accessor: [7; 16], permissions, expires_ms: 9 });
-        let described = Guard::of(Arc::clone(&holder), Index::new(3), None).agent_rights();
+        let described = Guard::of(Arc::clone(&holder), Index::new(3), None).agent_permissions();
         assert_eq!(described.accessor, "07070707-0707-0707-0707-070707070707");
-        assert_eq!(Guard::from_agent_rights(&described).0.unwrap().holder, holder);
-        assert!(Guard::from_agent_rights(&Guard::OPEN.agent_rights()).is_open());
+        assert_eq!(Guard::from_agent_permissions(&described).0.unwrap().holder, holder);
+        assert!(Guard::from_agent_permissions(&Guard::ALLOW_ALL.agent_permissions()).allows_all());
         let refusals = Refusals::default();
         let watched = AgentPermissions { open: true, watched: true, ..described.clone() };
-        assert!(Guard::from_agent_rights(&watched).is_open(), "as version 0.2.0 reads it");
+        assert!(Guard::from_agent_permissions(&watched).allows_all(), "as version 0.2.0 reads it");
         let guard = Guard::on_agent(&watched, &refusals, Clock::start());
-        assert_eq!(guard.agent_rights(), watched);
+        assert_eq!(guard.agent_permissions(), watched);
         assert_eq!(guard.require(Resource::Service, b"db", Level::Write), Ok(()));
-        assert_eq!(refusals.listed()[0].missing, "service:write db");
+        assert_eq!(refusals.to_api()[0].missing, "service:write db");
         let unknown = AgentRule { level: "grant".to_owned(), ..described.rules[0].clone() };
-        let guard = Guard::from_agent_rights(&AgentPermissions { rules: vec![unknown], ..described });
+        let guard = Guard::from_agent_permissions(&AgentPermissions { rules: vec![unknown], ..described });
         assert!(!guard.allows(Resource::Key, b"app/a", Level::Read));
     }
 }

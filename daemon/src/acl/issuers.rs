@@ -15,15 +15,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Age at which cached keys are fetched again.
-const KEPT: Duration = Duration::from_secs(600);
+const KEYS_TTL: Duration = Duration::from_secs(600);
 /// How long cached keys are still used while their issuer does not answer.
-const KEPT_MAX: Duration = Duration::from_secs(3600);
+const KEYS_AGE_MAX: Duration = Duration::from_secs(3600);
 /// Shortest time between two fetches while there are cached keys. It limits the fetches because of unknown key ids.
-const AGAIN: Duration = Duration::from_secs(30);
+const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(30);
 /// How long a failed fetch is reported to other logins that waited for it.
-const SHARED: Duration = Duration::from_secs(2);
+const FAILURE_TTL: Duration = Duration::from_secs(2);
 /// Time limit for one response of an issuer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const BYTES_MAX: usize = 1 << 20;
 /// Number of issuers whose keys are cached. When it is reached, the cache is emptied; keys in use are soon fetched again.
 const ISSUERS_MAX: usize = 1_000;
@@ -44,12 +44,12 @@ pub enum LoginError {
 pub enum KeysError {
     #[error("ask {url}")]
     Fetch { url: String, source: FetchError },
-    #[error("{url} did not answer within {} s", PATIENCE.as_secs())]
-    Late { url: String },
+    #[error("{url} did not answer within {} s", FETCH_TIMEOUT.as_secs())]
+    Timeout { url: String },
     #[error("{url} answered with status {status}")]
     Status { url: String, status: u16 },
     #[error("the response from {url} cannot be used: {why}")]
-    Answer { url: String, why: String },
+    BadResponse { url: String, why: String },
     /// Another login failed to fetch the keys a moment ago; this is its error.
     #[error("{0}")]
     Shared(String),
@@ -59,37 +59,37 @@ pub enum KeysError {
 #[derive(Debug, Clone)]
 pub struct Issuers {
     clock: Clock,
-    known: Arc<Mutex<HashMap<String, Slot>>>,
+    cache: Arc<Mutex<HashMap<String, Slot>>>,
 }
 
 /// The cached keys of one issuer. Logins that need them at the same time share one fetch.
-type Slot = Arc<tokio::sync::Mutex<Known>>;
+type Slot = Arc<tokio::sync::Mutex<CachedIssuer>>;
 
 #[derive(Debug, Default)]
-struct Known {
-    fetched: Option<Fetched>,
+struct CachedIssuer {
+    fetched: Option<FetchedKeys>,
     /// Time and error of the last fetch, if it failed and there were no cached keys to use.
     failed: Option<(Timestamp, String)>,
 }
 
 #[derive(Debug, Clone)]
-struct Fetched {
+struct FetchedKeys {
     keys: Arc<PublicKeys>,
     at: Timestamp,
     /// Time of the last fetch, including failed ones.
-    tried: Timestamp,
+    last_attempt: Timestamp,
 }
 
 /// The fields of an issuer's description (OpenID Connect discovery) that are needed here.
 #[derive(Deserialize)]
-struct Description {
+struct DiscoveryDocument {
     issuer: String,
     jwks_uri: String,
 }
 
 impl Issuers {
     pub(super) fn new(clock: Clock) -> Issuers {
-        Issuers { clock, known: Arc::default() }
+        Issuers { clock, cache: Arc::default() }
     }
 
     /// Returns the claims of the token, if this method accepts it.
@@ -100,13 +100,13 @@ impl Issuers {
     }
 
     /// Checks whether the keys can be fetched. Called when a method is written.
-    pub async fn try_out(&self, method: &Method) -> Result<(), KeysError> {
+    pub async fn check_keys(&self, method: &Method) -> Result<(), KeysError> {
         self.keys(&method.keys, None).await.map(drop)
     }
 
     async fn keys(&self, source: &KeySource, id: Option<&str>) -> Result<Arc<PublicKeys>, KeysError> {
         let url = match source {
-            KeySource::Here(keys) => return Ok(Arc::new(keys.clone())),
+            KeySource::Inline(keys) => return Ok(Arc::new(keys.clone())),
             KeySource::Jwks(url, _) | KeySource::Discovery(url, _) => url,
         };
         let slot = self.slot(url);
@@ -114,29 +114,29 @@ impl Issuers {
         let mut known = slot.lock().await;
         let now = self.clock.now();
         if let Some(fetched) = &known.fetched {
-            let is_enough = now.since(fetched.at) < KEPT && id.is_none_or(|id| fetched.keys.has(id));
-            if is_enough || now.since(fetched.tried) < AGAIN {
+            let is_enough = now.since(fetched.at) < KEYS_TTL && id.is_none_or(|id| fetched.keys.has(id));
+            if is_enough || now.since(fetched.last_attempt) < FETCH_INTERVAL_MIN {
                 return Ok(Arc::clone(&fetched.keys));
             }
         }
         if let Some((at, why)) = &known.failed
-            && now.since(*at) < SHARED
+            && now.since(*at) < FAILURE_TTL
         {
             return Err(KeysError::Shared(why.clone()));
         }
         match fetch(source).await {
             Ok(keys) => {
                 let keys = Arc::new(keys);
-                known.fetched = Some(Fetched { keys: Arc::clone(&keys), at: now, tried: now });
+                known.fetched = Some(FetchedKeys { keys: Arc::clone(&keys), at: now, last_attempt: now });
                 Ok(keys)
             }
-            Err(error) => match known.fetched.as_mut().filter(|fetched| now.since(fetched.at) < KEPT_MAX) {
+            Err(error) => match known.fetched.as_mut().filter(|fetched| now.since(fetched.at) < KEYS_AGE_MAX) {
                 Some(fetched) => {
                     tracing::warn!(
                         error = chain(&error),
                         "the keys of an issuer cannot be fetched: the cached ones are used"
                     );
-                    fetched.tried = now;
+                    fetched.last_attempt = now;
                     Ok(Arc::clone(&fetched.keys))
                 }
                 None => {
@@ -148,7 +148,7 @@ impl Issuers {
     }
 
     fn slot(&self, url: &str) -> Slot {
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.cache);
         if known.len() >= ISSUERS_MAX && !known.contains_key(url) {
             known.clear();
         }
@@ -158,13 +158,13 @@ impl Issuers {
 
 async fn fetch(source: &KeySource) -> Result<PublicKeys, KeysError> {
     match source {
-        KeySource::Here(keys) => Ok(keys.clone()),
+        KeySource::Inline(keys) => Ok(keys.clone()),
         KeySource::Jwks(url, authorities) => key_set(url, authorities).await,
         KeySource::Discovery(url, authorities) => {
             let at = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
             let text = get(&at, authorities).await?;
-            let wrong = |why: String| KeysError::Answer { url: at.clone(), why };
-            let found: Description = serde_json::from_slice(&text).map_err(|error| wrong(error.to_string()))?;
+            let wrong = |why: String| KeysError::BadResponse { url: at.clone(), why };
+            let found: DiscoveryDocument = serde_json::from_slice(&text).map_err(|error| wrong(error.to_string()))?;
             if found.issuer.trim_end_matches('/') != url.trim_end_matches('/') {
                 return Err(wrong(format!("it describes another issuer, {:?}", found.issuer)));
             }
@@ -175,15 +175,15 @@ async fn fetch(source: &KeySource) -> Result<PublicKeys, KeysError> {
 
 async fn key_set(url: &str, authorities: &[CertificateDer<'static>]) -> Result<PublicKeys, KeysError> {
     let text = get(url, authorities).await?;
-    let wrong = |why: String| KeysError::Answer { url: url.to_owned(), why };
+    let wrong = |why: String| KeysError::BadResponse { url: url.to_owned(), why };
     let keys = PublicKeys::of_jwks(&text).map_err(|error| wrong(error.to_string()))?;
     if keys.is_empty() { Err(wrong("it has no key for signatures".to_owned())) } else { Ok(keys) }
 }
 
 async fn get(url: &str, authorities: &[CertificateDer<'static>]) -> Result<Vec<u8>, KeysError> {
     let trust = if authorities.is_empty() { ServerTrust::System } else { ServerTrust::Cas(authorities.to_vec()) };
-    let reply = tokio::time::timeout(PATIENCE, fetch::send(Request::get(url), trust, BYTES_MAX)).await;
-    let reply = reply.map_err(|_elapsed| KeysError::Late { url: url.to_owned() })?;
+    let reply = tokio::time::timeout(FETCH_TIMEOUT, fetch::send(Request::get(url), trust, BYTES_MAX)).await;
+    let reply = reply.map_err(|_elapsed| KeysError::Timeout { url: url.to_owned() })?;
     let reply = reply.map_err(|source| KeysError::Fetch { url: url.to_owned(), source })?;
     if reply.status != 200 {
         return Err(KeysError::Status { url: url.to_owned(), status: reply.status });
@@ -201,8 +201,8 @@ mod tests {
     async fn logins_that_wait_for_the_same_issuer_share_its_failure() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let source = KeySource::Jwks(format!("http://{}/keys", listener.local_addr().unwrap()), Vec::new());
-        let (asked, issuers) = (Arc::new(AtomicUsize::new(0)), Issuers::new(Clock::start()));
-        let counter = Arc::clone(&asked);
+        let (requested, issuers) = (Arc::new(AtomicUsize::new(0)), Issuers::new(Clock::start()));
+        let counter = Arc::clone(&requested);
         let server = tokio::spawn(async move {
             // The issuer closes every connection.
             while let Ok((connection, _)) = listener.accept().await {
@@ -212,7 +212,7 @@ mod tests {
         });
         let found = futures_util::future::join_all((0..10).map(|_| issuers.keys(&source, None))).await;
         assert!(found.iter().all(Result::is_err), "{found:?}");
-        assert_eq!(asked.load(Ordering::Relaxed), 1);
+        assert_eq!(requested.load(Ordering::Relaxed), 1);
         server.abort();
     }
 }

@@ -1,7 +1,7 @@
 //! Login methods for signed tokens: which issuers are trusted and which claims are used. The names are those of Consul's `jwt` methods.
 
-use crate::go_format::object::{self, Members, Nanos, Object, nanos_or_empty};
-use crate::jwt::{self, Expected, JwtError, PublicKeys};
+use crate::go_format::object::{self, FieldList, Nanos, Object, nanos_or_empty};
+use crate::jwt::{self, JwtError, PublicKeys, Requirements};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Map, Value, json};
@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How far clocks may differ, unless the method sets another value.
-const LEEWAY: Duration = Duration::from_secs(60);
+const DEFAULT_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 /// The source of an issuer's public keys.
 #[derive(Debug, Clone)]
 pub(super) enum KeySource {
     /// The method itself contains the keys.
-    Here(PublicKeys),
+    Inline(PublicKeys),
     /// A key set at this address. These CAs verify the server's certificate; those of the system if the list is empty.
     Jwks(String, Vec<CertificateDer<'static>>),
     /// The key set that the issuer's description (OpenID Connect discovery) at this address names.
@@ -26,11 +26,11 @@ pub(super) enum KeySource {
 #[derive(Debug, Clone)]
 pub struct Method {
     pub(super) keys: KeySource,
-    pub(super) expected: Expected,
+    pub(super) expected: Requirements,
     /// Claims with one value, each with the name that binding rules use.
-    values: Vec<(String, String)>,
+    claim_mappings: Vec<(String, String)>,
     /// Claims with several values, each with the name that binding rules use.
-    lists: Vec<(String, String)>,
+    list_mappings: Vec<(String, String)>,
 }
 
 impl Method {
@@ -38,7 +38,7 @@ impl Method {
     pub fn parse(config: &Value) -> Result<Method, String> {
         let text = config.to_string();
         let config: MethodConfig = object::read(text.as_bytes())
-            .map_err(|wrong| format!("{}; see `konsulctl acl method write --help`", wrong.in_words()))?;
+            .map_err(|wrong| format!("{}; see `konsulctl acl method write --help`", wrong.plain_message()))?;
         let pem = PublicKeys::of_pem(&config.keys).map_err(|error| format!("JWTValidationPubKeys: {error}"))?;
         let given = |text: String| Some(text).filter(|text| !text.is_empty());
         let mut issuers = Vec::from_iter(given(config.issuer));
@@ -55,28 +55,33 @@ impl Method {
                 let ca = certificates("OIDCDiscoveryCACert", &config.discovery_ca)?;
                 KeySource::Discovery(url("OIDCDiscoveryURL", discovery)?, ca)
             }
-            (None, None, false) => KeySource::Here(pem),
+            (None, None, false) => KeySource::Inline(pem),
             _ => {
                 let text = "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\"";
                 return Err(text.to_owned());
             }
         };
         let algorithm = |name: &String| name.parse().map_err(|_| format!("JWTSupportedAlgs: {name:?} is not known"));
-        let expected = Expected {
+        let expected = Requirements {
             algorithms: config.algorithms.iter().map(algorithm).collect::<Result<_, _>>()?,
             issuers,
             audiences: config.audiences,
             // As in Consul, 0 means the default, and a negative value means no leeway.
-            leeway: if config.leeway == Nanos(0) { LEEWAY } else { config.leeway.into() },
+            leeway: if config.leeway == Nanos(0) { DEFAULT_CLOCK_SKEW } else { config.leeway.into() },
         };
         let pairs = |names: BTreeMap<String, String>| names.into_iter().collect();
-        Ok(Method { keys, expected, values: pairs(config.values), lists: pairs(config.lists) })
+        Ok(Method {
+            keys,
+            expected,
+            claim_mappings: pairs(config.claim_mappings),
+            list_mappings: pairs(config.list_mappings),
+        })
     }
 
     /// Returns the name of the configuration field that sets the keys.
     pub fn source(&self) -> &'static str {
         match self.keys {
-            KeySource::Here(_) => "JWTValidationPubKeys",
+            KeySource::Inline(_) => "JWTValidationPubKeys",
             KeySource::Jwks(..) => "JWKSURL",
             KeySource::Discovery(..) => "OIDCDiscoveryURL",
         }
@@ -85,7 +90,7 @@ impl Method {
     /// Returns the address of the keys; `None` if the method contains them.
     pub fn address(&self) -> Option<&str> {
         match &self.keys {
-            KeySource::Here(_) => None,
+            KeySource::Inline(_) => None,
             KeySource::Jwks(url, _) | KeySource::Discovery(url, _) => Some(url),
         }
     }
@@ -97,7 +102,7 @@ impl Method {
 
     /// Returns the names that bindings may use as `value.…`.
     pub fn value_names(&self) -> impl Iterator<Item = &str> {
-        self.values.iter().map(|(_, name)| name.as_str())
+        self.claim_mappings.iter().map(|(_, name)| name.as_str())
     }
 
     /// Returns the values that binding rules can use, for a client with these claims.
@@ -106,14 +111,14 @@ impl Method {
         // As in Consul, the name of a nested claim begins with a slash.
         let claim = |name: &str| if name.starts_with('/') { claims.pointer(name) } else { claims.get(name) };
         let mut values = Map::new();
-        for (name, to) in &self.values {
+        for (name, to) in &self.claim_mappings {
             if let Some(found) = claim(name) {
                 let text = scalar(found).ok_or_else(|| format!("claim {name:?} is neither text nor a number"))?;
                 values.insert(to.clone(), text.into());
             }
         }
         let mut lists = Map::new();
-        for (name, to) in &self.lists {
+        for (name, to) in &self.list_mappings {
             if let Some(found) = claim(name) {
                 let one = std::slice::from_ref(found);
                 let all = found.as_array().map_or(one, Vec::as_slice);
@@ -145,26 +150,34 @@ pub(crate) struct MethodConfig {
     issuer: String,
     audiences: Vec<String>,
     algorithms: Vec<String>,
-    values: BTreeMap<String, String>,
-    lists: BTreeMap<String, String>,
+    claim_mappings: BTreeMap<String, String>,
+    list_mappings: BTreeMap<String, String>,
     leeway: Nanos,
 }
 
 impl Object<'_> for MethodConfig {
     const NAME: &'static str = "Config";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("JWKSURL", &mut self.jwks, "The address at which the issuer publishes its keys.");
-        list.member("JWKSCACert", &mut self.jwks_ca, "The CAs for this address, in PEM.");
-        list.member("OIDCDiscoveryURL", &mut self.discovery, "Instead: the address of the issuer's description.");
-        list.member("OIDCDiscoveryCACert", &mut self.discovery_ca, "The CAs for this address, in PEM.");
-        list.member("JWTValidationPubKeys", &mut self.keys, "Instead: the keys of the issuer, in PEM.");
-        list.member("BoundIssuer", &mut self.issuer, "The required claim `iss`.");
-        list.member("BoundAudiences", &mut self.audiences, "The claim `aud` must contain one of these.");
-        list.member("JWTSupportedAlgs", &mut self.algorithms, "Algorithms such as `RS256`. Default: all safe ones.");
-        list.member("ClaimMappings", &mut self.values, "Claims with one value, each with its name in binding rules.");
-        list.member("ListClaimMappings", &mut self.lists, "Claims with several values, each with its name in rules.");
-        list.member_as::<Nanos, _>("ClockSkewLeeway", &mut self.leeway, nanos_or_empty, "How far clocks may differ.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("JWKSURL", &mut self.jwks, "The address at which the issuer publishes its keys.");
+        list.field("JWKSCACert", &mut self.jwks_ca, "The CAs for this address, in PEM.");
+        list.field("OIDCDiscoveryURL", &mut self.discovery, "Instead: the address of the issuer's description.");
+        list.field("OIDCDiscoveryCACert", &mut self.discovery_ca, "The CAs for this address, in PEM.");
+        list.field("JWTValidationPubKeys", &mut self.keys, "Instead: the keys of the issuer, in PEM.");
+        list.field("BoundIssuer", &mut self.issuer, "The required claim `iss`.");
+        list.field("BoundAudiences", &mut self.audiences, "The claim `aud` must contain one of these.");
+        list.field("JWTSupportedAlgs", &mut self.algorithms, "Algorithms such as `RS256`. Default: all safe ones.");
+        list.field(
+            "ClaimMappings",
+            &mut self.claim_mappings,
+            "Claims with one value, each with its name in binding rules.",
+        );
+        list.field(
+            "ListClaimMappings",
+            &mut self.list_mappings,
+            "Claims with several values, each with its name in rules.",
+        );
+        list.field_as::<Nanos, _>("ClockSkewLeeway", &mut self.leeway, nanos_or_empty, "How far clocks may differ.");
         // These apply to tokens without a time, which are always refused here.
         list.ignored::<()>(&["ExpirationLeeway", "NotBeforeLeeway"]);
     }
@@ -186,18 +199,18 @@ fn certificates(name: &str, pem: &str) -> Result<Vec<CertificateDer<'static>>, S
 mod tests {
     use super::*;
 
-    fn refused(config: &Value) -> String {
+    fn parse_error(config: &Value) -> String {
         Method::parse(config).unwrap_err()
     }
 
     #[test]
     fn a_method_names_one_source_of_keys() {
         let both = json!({ "JWKSURL": "http://a/keys", "OIDCDiscoveryURL": "https://a" });
-        assert!(refused(&both).starts_with("exactly one of"));
-        assert!(refused(&json!({})).starts_with("exactly one of"));
-        assert!(refused(&json!({ "JWKSURL": "ftp://a" })).starts_with("JWKSURL is an address"));
-        assert!(refused(&json!({ "JWKSURL": "http://a", "Bound": [] })).starts_with("unknown field `Bound`"));
-        assert!(refused(&json!({ "JWKSURL": "http://a", "JWTSupportedAlgs": ["RS1"] })).contains("RS1"));
+        assert!(parse_error(&both).starts_with("exactly one of"));
+        assert!(parse_error(&json!({})).starts_with("exactly one of"));
+        assert!(parse_error(&json!({ "JWKSURL": "ftp://a" })).starts_with("JWKSURL is an address"));
+        assert!(parse_error(&json!({ "JWKSURL": "http://a", "Bound": [] })).starts_with("unknown field `Bound`"));
+        assert!(parse_error(&json!({ "JWKSURL": "http://a", "JWTSupportedAlgs": ["RS1"] })).contains("RS1"));
         for typed in ["https://a", "https://a/"] {
             let method = Method::parse(&json!({ "OIDCDiscoveryURL": typed, "ClockSkewLeeway": "-1ns" })).unwrap();
             assert_eq!(method.expected.issuers, ["https://a", "https://a/"]);
@@ -206,7 +219,7 @@ mod tests {
         let bound = Method::parse(&json!({ "OIDCDiscoveryURL": "https://a", "BoundIssuer": "https://b" })).unwrap();
         assert_eq!(bound.expected.issuers, ["https://b"]);
         let usual = Method::parse(&json!({ "JWKSURL": "http://a", "ClockSkewLeeway": 0 })).unwrap();
-        assert_eq!(usual.expected.leeway, LEEWAY);
+        assert_eq!(usual.expected.leeway, DEFAULT_CLOCK_SKEW);
     }
 
     #[test]

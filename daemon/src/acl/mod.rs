@@ -14,9 +14,9 @@ mod mode;
 mod refusals;
 
 pub use access::{Access, AccessError, Caller, Principal};
-pub use guard::{Denied, Guard, Sight};
+pub use guard::{Denied, Guard, Visibility};
 pub use issuers::{Issuers, KeysError, LoginError};
 pub use method::Method;
 pub(crate) use method::MethodConfig;
-pub(crate) use mode::shown_mode;
-pub use refusals::{Missing, Refusal, Refusals};
+pub(crate) use mode::api_mode;
+pub use refusals::{MissingPermission, Refusal, Refusals};

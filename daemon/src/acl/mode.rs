@@ -3,7 +3,7 @@
 use konsul_api::acl::Mode;
 use konsul_state::AclMode;
 
-pub(crate) fn shown_mode(mode: AclMode) -> Mode {
+pub(crate) fn api_mode(mode: AclMode) -> Mode {
     match mode {
         AclMode::Off => Mode::Off,
         AclMode::Watch => Mode::Watch,

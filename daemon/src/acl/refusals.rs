@@ -13,11 +13,11 @@ use uuid::Uuid;
 /// Number of different refusals that a node remembers. Beyond it, the oldest is dropped; those without a known token are dropped last.
 const REFUSALS_MAX: usize = 1_000;
 /// Number of refused keys and prefixes below one prefix that are listed for a client. Beyond it, they are combined into the prefix.
-const IN_FOLDER_MAX: usize = 8;
+const PER_PREFIX_MAX: usize = 8;
 
 /// A permission that a request needed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Missing {
+pub struct MissingPermission {
     /// The kind of resource.
     pub resource: Resource,
     /// Name of the resource; empty for kinds without names.
@@ -28,14 +28,14 @@ pub struct Missing {
     pub level: Level,
 }
 
-impl Missing {
-    pub(super) fn of(resource: Resource, name: &[u8], is_prefix: bool, level: Level) -> Missing {
-        Missing { resource, name: String::from_utf8_lossy(name).into(), is_prefix, level }
+impl MissingPermission {
+    pub(super) fn of(resource: Resource, name: &[u8], is_prefix: bool, level: Level) -> MissingPermission {
+        MissingPermission { resource, name: String::from_utf8_lossy(name).into(), is_prefix, level }
     }
 
     /// Returns the value that is recorded for a client whose token was deleted, has expired or never existed.
-    pub(super) fn token() -> Missing {
-        Missing::of(Resource::Acl, b"a token that exists", false, Level::Read)
+    pub(super) fn token() -> MissingPermission {
+        MissingPermission::of(Resource::Acl, b"a token that exists", false, Level::Read)
     }
 
     /// Returns whether this stands for an unknown token. Rules of the kind `acl` have no names.
@@ -46,25 +46,26 @@ impl Missing {
 
 impl Refusal {
     /// Returns the same refusal for the prefix that contains this key or prefix.
-    fn above(&self) -> Option<Refusal> {
-        let Missing { resource, name, is_prefix, level } = &self.missing;
+    fn parent(&self) -> Option<Refusal> {
+        let MissingPermission { resource, name, is_prefix, level } = &self.missing;
         let name = if *is_prefix { name.strip_suffix('/').unwrap_or(name) } else { name };
-        let folder = name.rfind('/').filter(|_| *resource == Resource::Key)?;
-        let missing = Missing { resource: *resource, name: name[..=folder].into(), is_prefix: true, level: *level };
+        let prefix = name.rfind('/').filter(|_| *resource == Resource::Key)?;
+        let missing =
+            MissingPermission { resource: *resource, name: name[..=prefix].into(), is_prefix: true, level: *level };
         Some(Refusal { missing, ..self.clone() })
     }
 
-    fn is_below(&self, folder: &Refusal) -> bool {
+    fn is_below(&self, prefix: &Refusal) -> bool {
         let same =
             |refusal: &Refusal| (refusal.accessor, refusal.from, refusal.missing.resource, refusal.missing.level);
-        same(self) == same(folder) && self.missing.name.starts_with(&*folder.missing.name)
+        same(self) == same(prefix) && self.missing.name.starts_with(&*prefix.missing.name)
     }
 }
 
 /// Writes the permission in the form `key:write app/a`.
-impl fmt::Display for Missing {
+impl fmt::Display for MissingPermission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Missing { resource, name, is_prefix, level } = self;
+        let MissingPermission { resource, name, is_prefix, level } = self;
         if self.is_token() {
             return f.write_str(name);
         }
@@ -81,13 +82,13 @@ pub struct Refusal {
     /// Address of the client, if it is known.
     pub from: Option<IpAddr>,
     /// The permission that it lacked.
-    pub missing: Missing,
+    pub missing: MissingPermission,
 }
 
 /// How often a refusal happened, and when it happened last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Noted {
-    times: u64,
+struct Occurrences {
+    count: u64,
     last_ms: u64,
 }
 
@@ -100,44 +101,44 @@ pub struct Refusals {
 
 #[derive(Debug, Default)]
 struct Table {
-    noted: HashMap<Refusal, Noted>,
-    forgotten: u64,
+    entries: HashMap<Refusal, Occurrences>,
+    evicted: u64,
     since_ms: Option<u64>,
 }
 
 impl Table {
-    fn add(&mut self, refusal: Refusal, new: Noted) {
+    fn add(&mut self, refusal: Refusal, new: Occurrences) {
         let mut place = Some(refusal.clone());
         while let Some(known) = place {
-            if let Some(noted) = self.noted.get_mut(&known) {
-                *noted = Noted { times: noted.times + new.times, last_ms: noted.last_ms.max(new.last_ms) };
+            if let Some(noted) = self.entries.get_mut(&known) {
+                *noted = Occurrences { count: noted.count + new.count, last_ms: noted.last_ms.max(new.last_ms) };
                 return;
             }
-            place = known.above();
+            place = known.parent();
         }
-        let mut folder = refusal.above();
-        while let Some(above) = folder {
-            if self.noted.keys().filter(|other| other.is_below(&above)).count() >= IN_FOLDER_MAX {
-                let gone = self.noted.extract_if(|other, _| other.is_below(&above));
-                let times: u64 = gone.map(|(_, noted)| noted.times).sum();
-                return self.add(above, Noted { times: times + new.times, ..new });
+        let mut prefix = refusal.parent();
+        while let Some(above) = prefix {
+            if self.entries.keys().filter(|other| other.is_below(&above)).count() >= PER_PREFIX_MAX {
+                let gone = self.entries.extract_if(|other, _| other.is_below(&above));
+                let times: u64 = gone.map(|(_, noted)| noted.count).sum();
+                return self.add(above, Occurrences { count: times + new.count, ..new });
             }
-            folder = above.above();
+            prefix = above.parent();
         }
-        if self.noted.len() >= REFUSALS_MAX {
-            let age = |(refusal, noted): &(&Refusal, &Noted)| (refusal.accessor == [0; 16], noted.last_ms);
-            let oldest = self.noted.iter().min_by_key(age).map(|(refusal, _)| refusal.clone());
-            oldest.and_then(|oldest| self.noted.remove(&oldest));
-            self.forgotten += 1;
+        if self.entries.len() >= REFUSALS_MAX {
+            let age = |(refusal, noted): &(&Refusal, &Occurrences)| (refusal.accessor == [0; 16], noted.last_ms);
+            let oldest = self.entries.iter().min_by_key(age).map(|(refusal, _)| refusal.clone());
+            oldest.and_then(|oldest| self.entries.remove(&oldest));
+            self.evicted += 1;
         }
-        self.noted.insert(refusal, new);
+        self.entries.insert(refusal, new);
     }
 }
 
 impl Refusals {
     /// Records a refusal.
-    pub fn note(&self, refusal: Refusal, now_ms: u64) {
-        self.table().add(refusal, Noted { times: 1, last_ms: now_ms });
+    pub fn record(&self, refusal: Refusal, now_ms: u64) {
+        self.table().add(refusal, Occurrences { count: 1, last_ms: now_ms });
         self.added.notify_one();
     }
 
@@ -150,13 +151,13 @@ impl Refusals {
     pub fn all(&self) -> Vec<(Refusal, u64, u64)> {
         let table = self.table();
         let mut all: Vec<_> =
-            table.noted.iter().map(|(refusal, noted)| (refusal.clone(), noted.times, noted.last_ms)).collect();
+            table.entries.iter().map(|(refusal, noted)| (refusal.clone(), noted.count, noted.last_ms)).collect();
         all.sort_by_key(|(_, _, last_ms)| *last_ms);
         all
     }
 
     /// Returns all refusals as clients see them.
-    pub fn listed(&self) -> Vec<konsul_api::acl::Refusal> {
+    pub fn to_api(&self) -> Vec<konsul_api::acl::Refusal> {
         let listed = |(Refusal { accessor, from, missing }, times, last_ms)| konsul_api::acl::Refusal {
             accessor: if accessor == [0; 16] { String::new() } else { Uuid::from_bytes(accessor).to_string() },
             from: from.map(|from| from.to_canonical().to_string()).unwrap_or_default(),
@@ -172,14 +173,15 @@ impl Refusals {
     }
 
     /// Records what an agent has refused. `from`: its address.
-    pub fn learn(&self, list: &[konsul_api::acl::Refusal], from: Option<IpAddr>, now_ms: u64) {
+    pub fn merge(&self, list: &[konsul_api::acl::Refusal], from: Option<IpAddr>, now_ms: u64) {
         for refusal in list {
             let kind = Resource::from_word(&refusal.resource).zip(Level::from_word(&refusal.access));
             // A newer host may know more kinds.
             let Some((resource, level)) = kind else { continue };
-            let missing = Missing::of(resource, refusal.name.as_bytes(), refusal.prefix, level);
+            let missing = MissingPermission::of(resource, refusal.name.as_bytes(), refusal.prefix, level);
             let accessor = Uuid::try_parse(&refusal.accessor).unwrap_or_default().into_bytes();
-            self.table().add(Refusal { accessor, from, missing }, Noted { times: refusal.times, last_ms: now_ms });
+            self.table()
+                .add(Refusal { accessor, from, missing }, Occurrences { count: refusal.times, last_ms: now_ms });
             self.added.notify_one();
         }
     }
@@ -187,12 +189,12 @@ impl Refusals {
     /// Removes all refusals, and returns them.
     pub fn take(&self) -> Vec<konsul_api::acl::Refusal> {
         let taken = std::mem::take(&mut *self.table());
-        Refusals { table: Arc::new(Mutex::new(taken)), ..Refusals::default() }.listed()
+        Refusals { table: Arc::new(Mutex::new(taken)), ..Refusals::default() }.to_api()
     }
 
     /// Returns how many refusals were dropped for lack of space.
-    pub fn forgotten(&self) -> u64 {
-        self.table().forgotten
+    pub fn evicted(&self) -> u64 {
+        self.table().evicted
     }
 
     /// Returns the time at which the list was last cleared.
@@ -220,16 +222,17 @@ mod tests {
         let refusals = Refusals::default();
         let is_woken = || refusals.until_added().now_or_never().is_some();
         assert!(!is_woken());
-        refusals.note(refusal("a"), 1);
+        refusals.record(refusal("a"), 1);
         assert!(is_woken());
         let taken = refusals.take();
         assert!(!is_woken());
-        refusals.learn(&taken, None, 2);
+        refusals.merge(&taken, None, 2);
         assert!(is_woken());
     }
 
     fn refusal(name: &str) -> Refusal {
-        let missing = Missing { resource: Resource::Key, name: name.into(), is_prefix: false, level: Level::Read };
+        let missing =
+            MissingPermission { resource: Resource::Key, name: name.into(), is_prefix: false, level: Level::Read };
         Refusal { accessor: [2; 16], from: None, missing }
     }
 
@@ -237,37 +240,37 @@ mod tests {
     fn the_same_refusal_is_counted_and_the_oldest_is_forgotten() {
         let refusals = Refusals::default();
         for n in 0..=REFUSALS_MAX {
-            refusals.note(refusal(&n.to_string()), u64::try_from(n).unwrap());
+            refusals.record(refusal(&n.to_string()), u64::try_from(n).unwrap());
         }
-        refusals.note(refusal("7"), 5_000);
+        refusals.record(refusal("7"), 5_000);
         let all = refusals.all();
         assert_eq!(all.len(), REFUSALS_MAX);
         assert!(all.iter().all(|(found, _, _)| *found != refusal("0")));
-        assert_eq!(refusals.forgotten(), 1);
+        assert_eq!(refusals.evicted(), 1);
         assert_eq!(all.last(), Some(&(refusal("7"), 2, 5_000)));
         refusals.clear(6_000);
         assert!(refusals.all().is_empty());
     }
 
     #[test]
-    fn a_server_lists_the_refusals_of_a_host_without_a_server() {
+    fn a_server_lists_the_refusals_of_an_agent() {
         let [host, server] = [(); 2].map(|()| Refusals::default());
-        host.note(refusal("a"), 1);
-        host.note(refusal("a"), 2);
+        host.record(refusal("a"), 1);
+        host.record(refusal("a"), 2);
         let taken = host.take();
         assert!(host.all().is_empty());
         let address = IpAddr::from([10, 0, 0, 7]);
-        server.learn(&taken, Some(address), 9);
+        server.merge(&taken, Some(address), 9);
         assert_eq!(server.all(), [(Refusal { from: Some(address), ..refusal("a") }, 2, 9)]);
     }
 
     #[test]
-    fn many_keys_of_a_folder_count_as_the_folder_and_unknown_tokens_stay() {
+    fn many_keys_are_merged_into_their_prefix_and_unknown_tokens_stay() {
         let refusals = Refusals::default();
-        refusals.note(Refusal { accessor: [0; 16], ..refusal("old") }, 0);
+        refusals.record(Refusal { accessor: [0; 16], ..refusal("old") }, 0);
         for n in 0..2_000_u64 {
-            refusals.note(refusal(&format!("jobs/{n}/state")), n);
-            refusals.note(refusal(&format!("app/{}", n % 8)), n);
+            refusals.record(refusal(&format!("jobs/{n}/state")), n);
+            refusals.record(refusal(&format!("app/{}", n % 8)), n);
         }
         let all = refusals.all();
         let found: Vec<(String, u64)> =
@@ -276,9 +279,9 @@ mod tests {
         assert!(found.contains(&("key_prefix:read jobs/".to_owned(), 2_000)), "{found:?}");
         assert!(found.contains(&("key:read app/7".to_owned(), 250)), "{found:?}");
         for n in 0..1_500_u64 {
-            refusals.note(refusal(&format!("{n}")), 3_000 + n);
+            refusals.record(refusal(&format!("{n}")), 3_000 + n);
         }
         assert!(refusals.all().iter().any(|(refusal, _, _)| refusal.accessor == [0; 16]), "the unknown token");
-        assert_eq!(refusals.forgotten(), 510);
+        assert_eq!(refusals.evicted(), 510);
     }
 }

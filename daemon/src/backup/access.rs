@@ -12,9 +12,9 @@ use konsul_state::{
 use sha2::{Digest as _, Sha256};
 
 /// Rows written concurrently, so that their log entries share flushes.
-const ROWS_AT_ONCE: usize = 64;
+const CONCURRENT_ROWS: usize = 64;
 /// The secret of clients without a token.
-const ANYBODY: &[u8] = b"anonymous";
+const ANONYMOUS_SECRET: &[u8] = b"anonymous";
 
 /// The decision of a restore about the access control of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,16 +22,16 @@ pub enum AccessPlan {
     /// Changes nothing: the archive has no access control, or an older state of what this cluster has.
     Keep,
     /// Omits this many tokens of the archive, because this cluster has access control of its own.
-    LeaveOut { tokens: u64 },
+    Skip { tokens: u64 },
     /// Restores the whole access control of the archive.
-    BringBack { mode: AclMode, tokens: u64 },
+    Restore { mode: AclMode, tokens: u64 },
 }
 
 impl AccessPlan {
     /// Decides for an archive of this cluster or of another one.
     pub fn of(archive: &View, here: &View, is_of_other: bool) -> Result<AccessPlan, StateError> {
         let mode = archive.acl_mode()?;
-        if !is_of_other || !has_begun(archive)? {
+        if !is_of_other || !has_access_control(archive)? {
             return Ok(AccessPlan::Keep);
         }
         let mut missing = 0;
@@ -40,15 +40,15 @@ impl AccessPlan {
             let known = here.acl_token(&token.accessor)?;
             missing += u64::from(known.is_none_or(|known| known.value.secret != token.secret));
         }
-        Ok(match (has_begun(here)?, missing) {
-            (false, tokens) => AccessPlan::BringBack { mode, tokens },
+        Ok(match (has_access_control(here)?, missing) {
+            (false, tokens) => AccessPlan::Restore { mode, tokens },
             (true, 0) => AccessPlan::Keep,
-            (true, tokens) => AccessPlan::LeaveOut { tokens },
+            (true, tokens) => AccessPlan::Skip { tokens },
         })
     }
 }
 
-fn has_begun(view: &View) -> Result<bool, StateError> {
+fn has_access_control(view: &View) -> Result<bool, StateError> {
     Ok(view.acl_mode()? != AclMode::Off || view.acl_bootstrapped()?.is_some())
 }
 
@@ -81,8 +81,8 @@ impl Proposal for Change {
         out.extend_from_slice(&self.0);
     }
 
-    fn outcome(answer: Outcome) -> Result<(), NotApplied> {
-        match answer {
+    fn outcome(response: Outcome) -> Result<(), NotApplied> {
+        match response {
             Outcome::Written(_) | Outcome::Group(_) => Ok(()),
             other => Err(other.into()),
         }
@@ -98,7 +98,7 @@ fn steps(archive: &View) -> Result<[Vec<Change>; 3], StateError> {
     holders.extend(archive.acl_bindings()?.into_iter().map(|row| Change::of(&AclWrite::Binding(row.value))));
     let mut anonymous = AclToken {
         accessor: ANONYMOUS,
-        secret: Sha256::digest(ANYBODY).into(),
+        secret: Sha256::digest(ANONYMOUS_SECRET).into(),
         description: "Anonymous Token",
         ..AclToken::default()
     };
@@ -122,7 +122,7 @@ fn steps(archive: &View) -> Result<[Vec<Change>; 3], StateError> {
 }
 
 /// Replaces the access control of this cluster with that of the archive.
-pub async fn bring_back_access(consensus: &Consensus, archive: &Store) -> Result<(), RestoreError> {
+pub async fn restore_access(consensus: &Consensus, archive: &Store) -> Result<(), RestoreError> {
     let steps = archive.view().and_then(|view| steps(&view));
     for changes in steps.map_err(|error| RestoreError::Source { why: chain(&error) })? {
         write(consensus, changes).await?;
@@ -134,7 +134,7 @@ pub async fn bring_back_access(consensus: &Consensus, archive: &Store) -> Result
 /// Makes changes that do not depend on each other.
 pub(super) async fn write(consensus: &Consensus, changes: Vec<Change>) -> Result<(), RestoreError> {
     let written = stream::iter(changes).map(|change| async move { consensus.propose(&change).await.map(drop) });
-    let written: Result<(), ProposeError> = written.buffer_unordered(ROWS_AT_ONCE).try_collect().await;
+    let written: Result<(), ProposeError> = written.buffer_unordered(CONCURRENT_ROWS).try_collect().await;
     written.map_err(|error| match error {
         ProposeError::NotApplied(NotApplied::Refused(why)) => {
             RestoreError::Refused { why: format!("restore the access control of the archive: {why}") }

@@ -15,7 +15,7 @@ pub enum SelectError {
     #[error("compare access control with that of the archive")]
     State(#[from] StateError),
     #[error("access control is off; begin with `sudo konsulctl acl enable --watch`")]
-    Off,
+    AclDisabled,
     #[error(
         "the archive has no {object}; name policy:NAME, role:NAME or token:ACCESSOR, and a time before its deletion. \
          Expired tokens and those of logins are not restored"
@@ -28,7 +28,7 @@ pub enum SelectError {
 }
 
 /// An object of the archive, compared with the cluster.
-struct Compared<'a> {
+struct ComparedObject<'a> {
     difference: AclDifference,
     is_same: bool,
     is_name_in_use: bool,
@@ -36,13 +36,13 @@ struct Compared<'a> {
 }
 
 /// Returns the objects of the archive. Tokens come last, after the policies and roles that may restrict them.
-fn compare<'a>(archive: &'a View, here: &View, now_ms: u64) -> Result<Vec<Compared<'a>>, StateError> {
+fn compare<'a>(archive: &'a View, here: &View, now_ms: u64) -> Result<Vec<ComparedObject<'a>>, StateError> {
     let difference =
         |object, description: &str, missing| AclDifference { object, description: description.to_owned(), missing };
     let mut all = Vec::new();
     for policy in archive.acl_policies()?.into_iter().map(|row| row.value) {
         let known = here.acl_policy(&policy.id)?;
-        all.push(Compared {
+        all.push(ComparedObject {
             difference: difference(format!("policy:{}", policy.name), policy.description, known.is_none()),
             is_same: known.is_some_and(|known| known.value == policy),
             is_name_in_use: here.acl_policy_named(policy.name)?.is_some_and(|id| id != policy.id),
@@ -51,7 +51,7 @@ fn compare<'a>(archive: &'a View, here: &View, now_ms: u64) -> Result<Vec<Compar
     }
     for role in archive.acl_roles()?.into_iter().map(|row| row.value) {
         let known = here.acl_role(&role.id)?;
-        all.push(Compared {
+        all.push(ComparedObject {
             difference: difference(format!("role:{}", role.name), role.description, known.is_none()),
             is_same: known.is_some_and(|known| known.value == role),
             is_name_in_use: here.acl_role_named(role.name)?.is_some_and(|id| id != role.id),
@@ -65,7 +65,7 @@ fn compare<'a>(archive: &'a View, here: &View, now_ms: u64) -> Result<Vec<Compar
         let accessor = uuid::Uuid::from_bytes(token.accessor);
         // Only the cluster that has sealed the copy of the secret can open it.
         let sealed = if is_of_other { &[] } else { token.sealed };
-        all.push(Compared {
+        all.push(ComparedObject {
             difference: difference(format!("token:{accessor}"), token.description, known.is_none()),
             is_same: known.is_some_and(|known| token == AclToken { sealed: token.sealed, ..known.value }),
             is_name_in_use: false,
@@ -119,7 +119,7 @@ impl AclSelection {
             return Err(SelectError::Unknown { object: name.clone() });
         }
         if !named.is_empty() && here.acl_mode()? == AclMode::Off {
-            return Err(SelectError::Off);
+            return Err(SelectError::AclDisabled);
         }
         let mut selection = AclSelection::default();
         for compared in named.into_iter().filter(|it| !it.is_same) {

@@ -4,7 +4,7 @@
 //! these. The content is a zstd stream of records in table and key order. Every format version keeps this frame of the head, so that each
 //! program can distinguish a damaged archive from one that a newer version wrote.
 
-use super::header::{Header, members, nowhere};
+use super::header::{Header, members, zero_log_id};
 use super::trailer;
 use crate::storage::position_of;
 use crate::storage::records::{Hashing, RecordReader, RecordWriter};
@@ -29,7 +29,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// The reason why an archive could not be created.
 #[derive(Debug, thiserror::Error)]
-pub enum MakeError {
+pub enum CreateError {
     #[error("read the state")]
     State(#[from] StateError),
     #[error("write the archive")]
@@ -42,7 +42,7 @@ pub enum ArchiveError {
     #[error("read the archive")]
     Read { source: io::Error },
     #[error("this is not an archive of Konsul, or its first bytes are damaged")]
-    Foreign,
+    NotAnArchive,
     #[error("the archive is damaged: {why}")]
     Damaged { why: String },
     #[error("the archive has format {found}, this version reads format {FORMAT}: use a newer version")]
@@ -74,7 +74,7 @@ impl ArchiveError {
     /// Classifies the error by its cause.
     pub fn fault(&self) -> ArchiveFault {
         match self {
-            ArchiveError::Foreign | ArchiveError::Damaged { .. } => ArchiveFault::Damaged,
+            ArchiveError::NotAnArchive | ArchiveError::Damaged { .. } => ArchiveFault::Damaged,
             ArchiveError::Format { .. } => ArchiveFault::Unsupported,
             ArchiveError::TooLarge { .. } => ArchiveFault::TooLarge,
             // The hash of the header is correct, so the header is not damaged: it has content that this version does not know.
@@ -101,7 +101,7 @@ impl ArchiveError {
 
 /// The node and the cluster that create an archive, and the time.
 #[derive(Debug, Clone)]
-pub struct Maker {
+pub struct Creator {
     pub cluster_id: [u8; 16],
     pub epoch: u32,
     pub node: String,
@@ -111,7 +111,7 @@ pub struct Maker {
 
 /// A finished archive: the head in memory, and the content in a file.
 #[derive(Debug)]
-pub struct Made {
+pub struct NewArchive {
     pub header: Header,
     pub head: Vec<u8>,
     /// SHA-256 of the head, which identifies the archive.
@@ -119,14 +119,14 @@ pub struct Made {
     /// SHA-256 of the whole archive.
     pub sha256: [u8; SUM_BYTES],
     /// The times at which the last command in the archive was accepted; zeros if the archive has none.
-    pub until: Times,
+    pub last_accepted: Times,
     pub datacenter: Option<String>,
     /// The content file, positioned at its beginning.
     pub content: File,
 }
 
 /// Creates an archive from one view of the state. `content` is an empty file that receives the content.
-pub fn make(view: &View, maker: Maker, content: File) -> Result<Made, MakeError> {
+pub fn create(view: &View, creator: Creator, content: File) -> Result<NewArchive, CreateError> {
     let (last, membership) = position_of(view)?;
     let mut out = Hashing::new(BufWriter::with_capacity(CHUNK_BYTES, content));
     let mut stream = zstd::Encoder::new(&mut out, ZSTD_LEVEL)?;
@@ -136,10 +136,10 @@ pub fn make(view: &View, maker: Maker, content: File) -> Result<Made, MakeError>
         digester.add(&record);
         plain_bytes += to_u64(lines.put(&record, &mut stream)?);
         records += 1;
-        Ok::<(), MakeError>(())
+        Ok::<(), CreateError>(())
     })?;
     stream.finish()?;
-    if let Some(name) = &maker.datacenter {
+    if let Some(name) = &creator.datacenter {
         out.write_all(&trailer::encode(name)?)?;
     }
     out.flush()?;
@@ -147,12 +147,12 @@ pub fn make(view: &View, maker: Maker, content: File) -> Result<Made, MakeError>
     let mut content = out.into_inner().map_err(io::IntoInnerError::into_error)?;
     content.seek(SeekFrom::Start(0))?;
     let header = Header {
-        cluster_id: maker.cluster_id,
-        epoch: maker.epoch,
-        last: last.unwrap_or_else(nowhere),
+        cluster_id: creator.cluster_id,
+        epoch: creator.epoch,
+        last: last.unwrap_or_else(zero_log_id),
         members: members(&membership),
-        created_ms: maker.now_ms,
-        made_by: maker.node,
+        created_ms: creator.now_ms,
+        created_by: creator.node,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         keys: view.key_count()?,
         records,
@@ -164,9 +164,9 @@ pub fn make(view: &View, maker: Maker, content: File) -> Result<Made, MakeError>
     let (head, id) = head(&header.encode());
     let mut whole = Hashing::new(io::sink());
     whole.write_all(&head)?;
-    let (_, sha256, _) = sums(&mut content, whole)?;
+    let (_, sha256, _) = checksums(&mut content, whole)?;
     content.seek(SeekFrom::Start(0))?;
-    Ok(Made { header, head, id, sha256, until: view.times()?, datacenter: maker.datacenter, content })
+    Ok(NewArchive { header, head, id, sha256, last_accepted: view.times()?, datacenter: creator.datacenter, content })
 }
 
 /// Returns the bytes that precede the content, and their hash.
@@ -178,7 +178,7 @@ pub(super) fn head(header: &[u8]) -> (Vec<u8>, [u8; SUM_BYTES]) {
     (head, id)
 }
 
-impl Made {
+impl NewArchive {
     /// Returns the length of the whole archive.
     pub fn bytes(&self) -> u64 {
         to_u64(self.head.len()) + self.header.content_bytes
@@ -194,21 +194,21 @@ pub struct Archive {
     /// SHA-256 of the whole archive.
     pub sha256: [u8; SUM_BYTES],
     /// The times at which the last command in the archive was accepted; zeros if the archive has none.
-    pub until: Times,
+    pub last_accepted: Times,
     /// `None`: a version before 0.5.0 made the archive.
     pub datacenter: Option<String>,
     file: File,
-    content_at: u64,
+    content_offset: u64,
 }
 
 /// A state restored for verification. Its directory is removed when this value is dropped.
 #[derive(Debug)]
-pub struct Restored {
+pub struct RestoredState {
     scratch: Scratch,
     pub digest: Digest,
 }
 
-impl Restored {
+impl RestoredState {
     /// Returns the restored state.
     pub fn store(&self) -> &Store {
         self.scratch.store()
@@ -216,16 +216,16 @@ impl Restored {
 }
 
 impl Archive {
-    /// Reads the whole archive and checks its hashes. Only `restore_on_trial` shows whether its records produce the state that the header
+    /// Reads the whole archive and checks its hashes. Only `test_restore` shows whether its records produce the state that the header
     /// describes.
     pub fn open(mut file: File) -> Result<Archive, ArchiveError> {
         let read = |source| ArchiveError::Read { source };
         let len = file.metadata().map_err(read)?.len();
         file.seek(SeekFrom::Start(0)).map_err(read)?;
         let mut head = vec![0; FIXED_BYTES];
-        fill(&mut file, &mut head, "the head")?;
+        read_exact(&mut file, &mut head, "the head")?;
         if head[..8] != MAGIC {
-            return Err(ArchiveError::Foreign);
+            return Err(ArchiveError::NotAnArchive);
         }
         let header_len = u32::from_le_bytes(head[9..FIXED_BYTES].try_into().expect("four bytes"));
         let header_len = usize::try_from(header_len).expect("32 bits fit usize");
@@ -233,9 +233,9 @@ impl Archive {
             return Err(damaged(format!("its header has {header_len} bytes")));
         }
         head.resize(FIXED_BYTES + header_len, 0);
-        fill(&mut file, &mut head[FIXED_BYTES..], "the header")?;
+        read_exact(&mut file, &mut head[FIXED_BYTES..], "the header")?;
         let mut expected = [0; SUM_BYTES];
-        fill(&mut file, &mut expected, "the hash of the header")?;
+        read_exact(&mut file, &mut expected, "the hash of the header")?;
         let id: [u8; SUM_BYTES] = Sha256::digest(&head).into();
         if id != expected {
             return Err(damaged("the header does not match its SHA-256".to_owned()));
@@ -244,30 +244,30 @@ impl Archive {
             return Err(ArchiveError::Format { found: head[8] });
         }
         let header = Header::decode(&head[FIXED_BYTES..]).map_err(|source| ArchiveError::Header { source })?;
-        let content_at = to_u64(head.len() + SUM_BYTES);
-        let said = content_at.saturating_add(header.content_bytes);
-        if len != said {
-            return Err(damaged(format!("it has {len} bytes, but its header says {said}")));
+        let content_offset = to_u64(head.len() + SUM_BYTES);
+        let text = content_offset.saturating_add(header.content_bytes);
+        if len != text {
+            return Err(damaged(format!("it has {len} bytes, but its header says {text}")));
         }
         let mut whole = Hashing::new(io::sink());
         [&head[..], &id].into_iter().try_for_each(|part| whole.write_all(part)).map_err(read)?;
-        let (content_sha256, sha256, bytes) = sums(&mut file, whole).map_err(read)?;
-        if bytes != said || content_sha256 != header.content_sha256 {
+        let (content_sha256, sha256, bytes) = checksums(&mut file, whole).map_err(read)?;
+        if bytes != text || content_sha256 != header.content_sha256 {
             return Err(damaged("its content does not match its SHA-256".to_owned()));
         }
-        let until = until(&file, content_at).unwrap_or_default();
+        let last_accepted = read_last_accepted(&file, content_offset).unwrap_or_default();
         let datacenter = trailer::read(&file, len).map_err(read)?;
-        Ok(Archive { header, id, sha256, until, datacenter, file, content_at })
+        Ok(Archive { header, id, sha256, last_accepted, datacenter, file, content_offset })
     }
 
     /// Returns the length of the whole archive.
     pub fn bytes(&self) -> u64 {
-        self.content_at.saturating_add(self.header.content_bytes)
+        self.content_offset.saturating_add(self.header.content_bytes)
     }
 
     /// Proves that the archive can be restored: loads every record into an empty state below `scratch`, and compares the digest of that
     /// state with the one in the header. Content larger than `bytes_max` is not unpacked.
-    pub fn restore_on_trial(&mut self, scratch: &Path, bytes_max: u64) -> Result<Restored, ArchiveError> {
+    pub fn test_restore(&mut self, scratch: &Path, bytes_max: u64) -> Result<RestoredState, ArchiveError> {
         let bytes = self.header.plain_bytes;
         if bytes > bytes_max {
             return Err(ArchiveError::TooLarge { bytes, max: bytes_max });
@@ -299,22 +299,22 @@ impl Archive {
             return Err(damaged(format!("its restored state has {keys} keys, but its header says {}", header.keys)));
         }
         drop(view);
-        Ok(Restored { scratch, digest })
+        Ok(RestoredState { scratch, digest })
     }
 
     fn load(&mut self, store: &Store) -> Result<(), ArchiveError> {
         let load = |source| ArchiveError::Load { source };
-        self.file.seek(SeekFrom::Start(self.content_at)).map_err(|source| ArchiveError::Read { source })?;
+        self.file.seek(SeekFrom::Start(self.content_offset)).map_err(|source| ArchiveError::Read { source })?;
         let content = BufReader::with_capacity(CHUNK_BYTES, &self.file);
-        let content = zstd::Decoder::with_buffer(content).map_err(unpack)?.single_frame();
+        let content = zstd::Decoder::with_buffer(content).map_err(unpack_error)?.single_frame();
         // A few bytes can unpack to any amount. So no more is read than the length in the header, which was checked against the limit.
         let content = content.take(self.header.plain_bytes.saturating_add(1));
         let mut records = RecordReader::new(BufReader::with_capacity(CHUNK_BYTES, content));
         let mut loader = Loader::new(store).map_err(load)?;
         for _ in 0..self.header.records {
-            loader.put(records.read().map_err(unpack)?).map_err(load)?;
+            loader.put(records.read().map_err(unpack_error)?).map_err(load)?;
         }
-        if !records.is_at_end().map_err(unpack)? {
+        if !records.is_at_end().map_err(unpack_error)? {
             return Err(damaged("there is data after its last record".to_owned()));
         }
         loader.finish().map(drop).map_err(load)
@@ -322,7 +322,7 @@ impl Archive {
 }
 
 /// Reads the times at which the last command was accepted. They are in the first table of the content.
-fn until(mut file: &File, content_at: u64) -> io::Result<Times> {
+fn read_last_accepted(mut file: &File, content_at: u64) -> io::Result<Times> {
     file.seek(SeekFrom::Start(content_at))?;
     let content = zstd::Decoder::new(file)?.single_frame();
     let mut records = RecordReader::new(BufReader::new(content));
@@ -339,7 +339,7 @@ fn until(mut file: &File, content_at: u64) -> io::Result<Times> {
 }
 
 /// Returns the SHA-256 of the rest of the file, that of the whole archive, and the length of the archive.
-fn sums(file: &mut File, mut whole: Hashing<io::Sink>) -> io::Result<([u8; SUM_BYTES], [u8; SUM_BYTES], u64)> {
+fn checksums(file: &mut File, mut whole: Hashing<io::Sink>) -> io::Result<([u8; SUM_BYTES], [u8; SUM_BYTES], u64)> {
     let mut content = Hashing::new(&mut whole);
     io::copy(&mut BufReader::with_capacity(CHUNK_BYTES, file), &mut content)?;
     let content = content.sum();
@@ -352,14 +352,14 @@ pub(super) fn damaged(why: String) -> ArchiveError {
 }
 
 /// Distinguishes disk errors, which have an OS error number, from errors in the content, which have none.
-fn unpack(source: io::Error) -> ArchiveError {
+fn unpack_error(source: io::Error) -> ArchiveError {
     if source.raw_os_error().is_some() {
         return ArchiveError::Read { source };
     }
     damaged(format!("its content cannot be unpacked: {source}"))
 }
 
-fn fill(file: &mut File, bytes: &mut [u8], what: &str) -> Result<(), ArchiveError> {
+fn read_exact(file: &mut File, bytes: &mut [u8], what: &str) -> Result<(), ArchiveError> {
     file.read_exact(bytes).map_err(|source| match source.kind() {
         io::ErrorKind::UnexpectedEof => damaged(format!("it ends in the middle of {what}")),
         _ => ArchiveError::Read { source },

@@ -5,7 +5,7 @@
 //!
 //! Sessions are not restored, so they end first. That releases their keys, and deletes those that exist only while a session holds them.
 
-use super::registrations::{leave_absent, without_members};
+use super::registrations::{mark_absent, member_hosts};
 use super::restore::KeyEntry;
 use konsul_state::{
     AdmitMember, AuditEvent, CatalogWrite, Command, DecodeError, ExpireSessions, Index, Outcome, Proposal as _,
@@ -15,7 +15,7 @@ use konsul_state::{
 /// Bytes of keys and values that are staged in one transaction.
 const STAGE_BYTES_MAX: usize = 4 << 20;
 /// Sessions that end in one transaction.
-const SESSIONS_AT_ONCE: usize = 1_000;
+const SESSIONS_PER_TXN: usize = 1_000;
 
 /// The reason why a state could not be carried forward.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +30,7 @@ pub enum ForwardError {
 
 /// The result of carrying a state forward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Forwarded {
+pub struct CarryOutcome {
     /// The id of the node that was admitted.
     pub node_id: u64,
     /// The last index that was used.
@@ -38,9 +38,14 @@ pub struct Forwarded {
 }
 
 /// Writes every key again, at indexes from `first` on, and admits a node named `name`. `row` is the audit event of the recovery.
-pub fn carry_forward(store: &Store, first: Index, name: &str, row: AuditEvent<'_>) -> Result<Forwarded, ForwardError> {
+pub fn carry_forward(
+    store: &Store,
+    first: Index,
+    name: &str,
+    row: AuditEvent<'_>,
+) -> Result<CarryOutcome, ForwardError> {
     let id = *uuid::Uuid::new_v4().as_bytes();
-    let mut log = Log { store, next: first };
+    let mut log = CommandApplier { store, next: first };
     log.end_sessions()?;
     log.apply(&Command::Restore(Restore::Begin { id }))?;
     let view = store.view()?;
@@ -56,29 +61,29 @@ pub fn carry_forward(store: &Store, first: Index, name: &str, row: AuditEvent<'_
         log.stage(id, &std::mem::take(&mut chunk))
     })?;
     log.stage(id, &chunk)?;
-    let members = without_members(&view)?;
+    let members = member_hosts(&view)?;
     drop(view);
     log.apply(&Command::Restore(Restore::Commit { id, entries }))?;
     for member in &members {
-        if let Some(registration) = leave_absent(member)? {
+        if let Some(registration) = mark_absent(member)? {
             log.apply(&Command::Catalog(CatalogWrite::Register(registration)))?;
         }
     }
     log.apply(&Command::Audit(vec![row]))?;
     let last = log.next;
     match log.apply(&Command::Admit(AdmitMember { requested_id: 0, name }))? {
-        Outcome::Admitted { node_id } => Ok(Forwarded { node_id, last }),
+        Outcome::Admitted { node_id } => Ok(CarryOutcome { node_id, last }),
         other => Err(ForwardError::Unexpected { outcome: format!("{other:?}") }),
     }
 }
 
 /// Applies commands as the log would, each at an index of its own.
-struct Log<'s> {
+struct CommandApplier<'s> {
     store: &'s Store,
     next: Index,
 }
 
-impl Log<'_> {
+impl CommandApplier<'_> {
     fn stage(&mut self, id: [u8; 16], chunk: &[KeyEntry]) -> Result<(), ForwardError> {
         let entries = chunk.iter().map(KeyEntry::staged).collect();
         self.apply(&Command::Restore(Restore::Stage { id, entries })).map(drop)
@@ -88,7 +93,7 @@ impl Log<'_> {
         let view = self.store.view()?;
         let sessions: Vec<[u8; 16]> = view.sessions()?.iter().map(|session| session.value.id).collect();
         drop(view);
-        for some in sessions.chunks(SESSIONS_AT_ONCE) {
+        for some in sessions.chunks(SESSIONS_PER_TXN) {
             let mut command = Vec::new();
             ExpireSessions(some).encode(&mut command);
             self.apply_encoded(&command)?;
@@ -126,7 +131,7 @@ mod tests {
     fn no_session_is_carried_forward_nor_a_key_that_ends_with_it() {
         let dir = tempfile::tempdir().unwrap();
         let scratch = Scratch::create(dir.path()).unwrap();
-        let mut log = Log { store: scratch.store(), next: Index::new(1) };
+        let mut log = CommandApplier { store: scratch.store(), next: Index::new(1) };
         log.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS })).unwrap();
         let node = Node { name: "host", address: "10.0.0.1", ..Node::default() };
         let registration = Registration { node, ..Registration::default() };

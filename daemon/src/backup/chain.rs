@@ -12,11 +12,11 @@ const SUFFIX: &str = "kls";
 
 /// The reason why the usable log ends before the last segment.
 #[derive(Debug, thiserror::Error)]
-pub enum Break {
+pub enum ChainBreak {
     #[error("the log entries {first} to {last} are missing: no segment contains them")]
     Gap { first: u64, last: u64 },
     #[error("segment {file} does not continue the segment before it: one of them was replaced")]
-    Exchanged { file: String },
+    Replaced { file: String },
     #[error("segment {file} cannot be used")]
     Damaged { file: String, source: ArchiveError },
 }
@@ -27,11 +27,11 @@ pub enum ChainError {
     #[error("read {}", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error("segment {file} belongs to another cluster or epoch than the base archive")]
-    Foreign { file: String },
+    OtherCluster { file: String },
 }
 
 #[derive(Debug, Clone)]
-struct Link {
+struct SegmentFile {
     path: PathBuf,
     head: SegmentHead,
 }
@@ -48,8 +48,8 @@ struct Base {
 #[derive(Debug)]
 pub struct Chain {
     base: Base,
-    links: Vec<Link>,
-    broken: Option<Break>,
+    links: Vec<SegmentFile>,
+    broken: Option<ChainBreak>,
 }
 
 /// Returns the file name without its directory, because the directory may be a temporary one.
@@ -71,14 +71,14 @@ impl Chain {
             let path = entry.map_err(unread)?.path();
             if path.extension().is_some_and(|extension| extension == SUFFIX) {
                 match read_segment_head(&read(&path)?) {
-                    Ok(head) => links.push(Link { path, head }),
-                    Err(source) => damaged = Some(Break::Damaged { file: name(&path), source }),
+                    Ok(head) => links.push(SegmentFile { path, head }),
+                    Err(source) => damaged = Some(ChainBreak::Damaged { file: name(&path), source }),
                 }
             }
         }
         let header = &archive.header;
         let base = Base { cluster_id: header.cluster_id, epoch: header.epoch, last: header.last.index };
-        let (links, broken) = in_order(base, links)?;
+        let (links, broken) = sort_segments(base, links)?;
         // The entries of a damaged segment are also reported as a gap, so the damage takes precedence.
         Ok(Chain { base, links, broken: damaged.or(broken) })
     }
@@ -90,7 +90,7 @@ impl Chain {
             let entries = match read_segment(&read(&link.path)?) {
                 Ok(entries) => entries,
                 Err(source) => {
-                    self.broken = Some(Break::Damaged { file: name(&link.path), source });
+                    self.broken = Some(ChainBreak::Damaged { file: name(&link.path), source });
                     self.links.truncate(number);
                     return Ok(());
                 }
@@ -105,17 +105,20 @@ impl Chain {
     }
 
     /// Takes the reason why the log ends before the last segment, if it does.
-    pub fn take_break(&mut self) -> Option<Break> {
+    pub fn take_break(&mut self) -> Option<ChainBreak> {
         self.broken.take()
     }
 }
 
 /// Sorts the segments that follow the archive, and stops at the first one that does not continue the log. Segments may overlap: during a
 /// change of leader, both leaders may have written the same entries.
-fn in_order(base: Base, mut links: Vec<Link>) -> Result<(Vec<Link>, Option<Break>), ChainError> {
-    let lineage = |link: &Link| (link.head.lineage.cluster_id, link.head.lineage.epoch);
+fn sort_segments(
+    base: Base,
+    mut links: Vec<SegmentFile>,
+) -> Result<(Vec<SegmentFile>, Option<ChainBreak>), ChainError> {
+    let lineage = |link: &SegmentFile| (link.head.lineage.cluster_id, link.head.lineage.epoch);
     if let Some(foreign) = links.iter().find(|link| lineage(link) != (base.cluster_id, base.epoch)) {
-        return Err(ChainError::Foreign { file: name(&foreign.path) });
+        return Err(ChainError::OtherCluster { file: name(&foreign.path) });
     }
     links.sort_by_key(|link| (link.head.first, link.head.last));
     let known: Vec<SegmentHead> = links.iter().map(|link| link.head).collect();
@@ -127,7 +130,7 @@ fn in_order(base: Base, mut links: Vec<Link>) -> Result<(Vec<Link>, Option<Break
             continue;
         }
         if first > at + 1 {
-            return Ok((found, Some(Break::Gap { first: at + 1, last: first - 1 })));
+            return Ok((found, Some(ChainBreak::Gap { first: at + 1, last: first - 1 })));
         }
         // The previous segment ends where this one begins, unless it was left out because the archive is newer.
         let before = known.iter().find(|head| head.id == lineage.previous);
@@ -137,7 +140,7 @@ fn in_order(base: Base, mut links: Vec<Link>) -> Result<(Vec<Link>, Option<Break
             None => lineage.previous != [0; 32] && known.iter().any(|head| head.last + 1 == first),
         };
         if is_exchanged {
-            return Ok((found, Some(Break::Exchanged { file: name(&link.path) })));
+            return Ok((found, Some(ChainBreak::Replaced { file: name(&link.path) })));
         }
         at = last;
         found.push(link);

@@ -1,19 +1,19 @@
 //! The description of an archive that users and programs receive.
 
-use super::archive::{Archive, FORMAT, Made};
+use super::archive::{Archive, FORMAT, NewArchive};
 use super::header::Header;
 use konsul_api::archive::{ArchiveCreator, ArchiveInfo};
 use konsul_api::time::rfc3339;
 
 impl Archive {
     pub fn facts(&self) -> ArchiveInfo {
-        facts(&self.header, &self.id, &self.sha256, self.bytes(), self.until.wall_ms, self.datacenter.clone())
+        facts(&self.header, &self.id, &self.sha256, self.bytes(), self.last_accepted.wall_ms, self.datacenter.clone())
     }
 }
 
-impl Made {
+impl NewArchive {
     pub fn facts(&self) -> ArchiveInfo {
-        facts(&self.header, &self.id, &self.sha256, self.bytes(), self.until.wall_ms, self.datacenter.clone())
+        facts(&self.header, &self.id, &self.sha256, self.bytes(), self.last_accepted.wall_ms, self.datacenter.clone())
     }
 }
 
@@ -35,7 +35,7 @@ fn facts(
         term: header.last.committed_leader_id().term,
         created: rfc3339(header.created_ms),
         until: if until_ms == 0 { String::new() } else { rfc3339(until_ms) },
-        maker: ArchiveCreator { made_by: header.made_by.clone(), version: header.version.clone(), datacenter },
+        maker: ArchiveCreator { made_by: header.created_by.clone(), version: header.version.clone(), datacenter },
         members: header.members.clone(),
         keys: header.keys,
         records: header.records,

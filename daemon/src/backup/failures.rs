@@ -16,10 +16,10 @@ pub struct Failure {
     pub since_ms: u64,
     pub cause: String,
     /// Whether the job belongs to the member that leads, so that its success on another member ends this failure, too.
-    pub is_of_cluster: bool,
+    pub is_leader_job: bool,
 }
 
-fields!(Failure { node_id, since_ms, cause, is_of_cluster });
+fields!(Failure { node_id, since_ms, cause, is_leader_job });
 
 /// Stands for the name of a server that has left the cluster.
 pub const FORMER_SERVER: &str = "a former server";
@@ -27,7 +27,7 @@ pub const FORMER_SERVER: &str = "a former server";
 impl Failure {
     /// Whether the failure stays when its server is removed. A failed test concerns the destination, so only a test can end it.
     pub fn outlasts_its_server(&self, kind: BackupKind) -> bool {
-        self.is_of_cluster && kind == BackupKind::Verified
+        self.is_leader_job && kind == BackupKind::Verified
     }
 }
 
@@ -84,7 +84,7 @@ impl JobResult {
                 None => failures.push(new.clone()),
             },
             Self::Resolved { node_id } => failures.retain(|known| known.node_id != *node_id),
-            Self::Succeeded { node_id } => failures.retain(|known| known.node_id != *node_id && !known.is_of_cluster),
+            Self::Succeeded { node_id } => failures.retain(|known| known.node_id != *node_id && !known.is_leader_job),
         }
         failures
     }
@@ -94,8 +94,8 @@ impl JobResult {
 mod tests {
     use super::*;
 
-    fn failure(node_id: u64, is_of_cluster: bool) -> Failure {
-        Failure { node_id, since_ms: 7, cause: "full".to_owned(), is_of_cluster }
+    fn failure(node_id: u64, is_leader_job: bool) -> Failure {
+        Failure { node_id, since_ms: 7, cause: "full".to_owned(), is_leader_job }
     }
 
     #[test]

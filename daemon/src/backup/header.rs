@@ -6,7 +6,7 @@ use konsul_api::archive::ArchivedMember;
 use konsul_state::{DecodeError, Digest, Reader, Writer};
 
 /// The kind of archive that holds a whole state. The other kind is a log segment, which holds the entries after an archive.
-const BASE: u8 = 1;
+const KIND_BASE: u8 = 1;
 
 /// The description of an archive and of the cluster that it is from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct Header {
     pub members: Vec<ArchivedMember>,
     /// The creation time, by the clock of the node that made the archive.
     pub created_ms: u64,
-    pub made_by: String,
+    pub created_by: String,
     /// The version of the program that made the archive.
     pub version: String,
     pub keys: u64,
@@ -33,7 +33,7 @@ pub struct Header {
 impl Header {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Writer::new();
-        out.u8(BASE);
+        out.u8(KIND_BASE);
         out.raw(&self.cluster_id);
         out.u64(u64::from(self.epoch));
         codec::put_log_id(&mut out, &self.last);
@@ -45,7 +45,7 @@ impl Header {
             out.bool(member.voter);
         }
         out.u64(self.created_ms);
-        out.str(&self.made_by);
+        out.str(&self.created_by);
         out.str(&self.version);
         for number in [self.keys, self.records, self.plain_bytes, self.content_bytes] {
             out.u64(number);
@@ -57,14 +57,14 @@ impl Header {
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Header, DecodeError> {
         let mut from = Reader::new(bytes);
-        from.version("kind of archive", BASE)?;
+        from.version("kind of archive", KIND_BASE)?;
         let header = Header {
             cluster_id: from.array("cluster id")?,
             epoch: from.u32("epoch")?,
             last: codec::log_id(&mut from)?,
             members: from.list("members", member)?,
             created_ms: from.u64("time")?,
-            made_by: from.str("node name")?.to_owned(),
+            created_by: from.str("node name")?.to_owned(),
             version: from.str("version")?.to_owned(),
             keys: from.u64("keys")?,
             records: from.u64("records")?,
@@ -99,7 +99,7 @@ pub fn members(membership: &StoredMembership) -> Vec<ArchivedMember> {
 }
 
 /// Returns the log id for a state before its first entry, which no leader wrote.
-pub(super) fn nowhere() -> LogId {
+pub(super) fn zero_log_id() -> LogId {
     LogId::new(CommittedLeaderId { term: 0, node_id: 0 }, 0)
 }
 
@@ -114,7 +114,7 @@ mod tests {
             last: LogId::new(CommittedLeaderId { term: 2, node_id: 9 }, 508),
             members: vec![ArchivedMember { id: 9, name: "n1".to_owned(), rpc: "h:8300".to_owned(), voter: true }],
             created_ms: 1_800_000_000_000,
-            made_by: "n1".to_owned(),
+            created_by: "n1".to_owned(),
             version: "0.1.0".to_owned(),
             keys: 5,
             records: 12,
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_survives_the_file_and_nothing_may_follow_it() {
+    fn a_header_round_trips_and_rejects_trailing_bytes() {
         let header = header();
         let mut bytes = header.encode();
         assert_eq!(Header::decode(&bytes).unwrap(), header);

@@ -17,7 +17,7 @@ mod facts;
 mod failures;
 mod header;
 mod held_keys;
-mod moment;
+mod point_in_time;
 mod registrations;
 mod replay;
 mod report;
@@ -27,19 +27,23 @@ mod servers;
 mod status;
 mod trailer;
 
-pub use access::{AccessPlan, bring_back_access};
+pub use access::{AccessPlan, restore_access};
 pub use acl_objects::{AclSelection, SelectError, acl_differences};
-pub use archive::{Archive, ArchiveError, ArchiveFault, FORMAT, Made, MakeError, Maker, Restored, make};
-pub use carry_forward::{ForwardError, Forwarded, carry_forward};
-pub use chain::{Break, Chain, ChainError};
+pub use archive::{
+    Archive, ArchiveError, ArchiveFault, CreateError, Creator, FORMAT, NewArchive, RestoredState, create,
+};
+pub use carry_forward::{CarryOutcome, ForwardError, carry_forward};
+pub use chain::{Chain, ChainBreak, ChainError};
 pub use failures::{FORMER_SERVER, Failure, JobResult, failures, record_result};
 pub use header::{Header, members};
 pub use held_keys::EphemeralKeys;
-pub use moment::{Reached, Unknown, Until};
-pub use registrations::{bring_back, keep_for_lost_members};
+pub use point_in_time::{PointError, RestorePoint, RestoreTarget};
+pub use registrations::{keep_for_lost_members, restore_registrations};
 pub use replay::{ReplayError, archive_of, find, replay};
-pub use report::{Done, ReportError, Reported, follow};
-pub use restore::{Chunker, Chunks, Gone, KeyEntry, Origin, Replaced, RestoreError, entries_of, leap, replace};
-pub use segment::{Lineage, make_segment};
+pub use report::{BackupRun, LastReports, ReportError, update_metrics};
+pub use restore::{
+    Chunker, Chunks, KeyEntry, Origin, ReceiverDropped, RestoreError, RestoreOutcome, leap_index, replace, send_entries,
+};
+pub use segment::{Lineage, create_segment};
 pub use servers::{cluster_destination, former_destination, record_settings, with_settings};
 pub use status::{record_success, status};

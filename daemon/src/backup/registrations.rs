@@ -11,21 +11,22 @@ use konsul_state::{
 };
 
 /// Hosts written concurrently, so that their log entries share flushes.
-const HOSTS_AT_ONCE: usize = 32;
+const CONCURRENT_HOSTS: usize = 32;
 /// Upper bound of the checks in one registration.
-const CHECKS_AT_ONCE: usize = 128;
+const CHECKS_PER_WRITE: usize = 128;
 
 /// Registers what the archive has and the cluster lacks. Returns the number of restored services.
-pub async fn bring_back(consensus: &Consensus, archive: &Store) -> Result<u64, RestoreError> {
-    if consensus.cluster_version().map_err(unread)? < VERSION_OF_SESSIONS {
+pub async fn restore_registrations(consensus: &Consensus, archive: &Store) -> Result<u64, RestoreError> {
+    if consensus.cluster_version().map_err(read_error)? < VERSION_OF_SESSIONS {
         return Ok(0);
     }
-    let names = archive.view().and_then(|view| names(&view)).map_err(unread)?;
-    let hosts = stream::iter(names).map(|name| async move { host(consensus, archive, &name).await });
-    let services = hosts.buffer_unordered(HOSTS_AT_ONCE).try_fold(0, |sum, more| async move { Ok(sum + more) }).await?;
-    for query in archive.view().and_then(|view| queries(&view)).map_err(unread)? {
+    let names = archive.view().and_then(|view| names(&view)).map_err(read_error)?;
+    let hosts = stream::iter(names).map(|name| async move { restore_host(consensus, archive, &name).await });
+    let services =
+        hosts.buffer_unordered(CONCURRENT_HOSTS).try_fold(0, |sum, more| async move { Ok(sum + more) }).await?;
+    for query in archive.view().and_then(|view| queries(&view)).map_err(read_error)? {
         let known = consensus.state().view().and_then(|view| Ok(view.prepared_query(query.id)?.is_some()));
-        if !known.map_err(unread)? {
+        if !known.map_err(read_error)? {
             write(consensus, &PreparedQueryWrite::Create(query.row())).await?;
         }
     }
@@ -35,7 +36,7 @@ pub async fn bring_back(consensus: &Consensus, archive: &Store) -> Result<u64, R
     Ok(services)
 }
 
-fn unread(error: StateError) -> RestoreError {
+fn read_error(error: StateError) -> RestoreError {
     RestoreError::Source { why: chain(&error) }
 }
 
@@ -80,10 +81,11 @@ async fn write<P: Proposal>(consensus: &Consensus, proposal: &P) -> Result<(), R
     }
 }
 
-async fn host(consensus: &Consensus, archive: &Store, name: &str) -> Result<u64, RestoreError> {
-    let archived = archive.view().and_then(|view| view.host(name)).map_err(unread)?;
-    let now = consensus.state().view().and_then(|view| view.host(name)).map_err(unread)?;
-    let missing = missing(&archived, &now).map_err(|error| RestoreError::Source { why: chain(&error) })?;
+async fn restore_host(consensus: &Consensus, archive: &Store, name: &str) -> Result<u64, RestoreError> {
+    let archived = archive.view().and_then(|view| view.host(name)).map_err(read_error)?;
+    let now = consensus.state().view().and_then(|view| view.host(name)).map_err(read_error)?;
+    let missing =
+        missing_registrations(&archived, &now).map_err(|error| RestoreError::Source { why: chain(&error) })?;
     let mut services = 0;
     for registration in missing {
         services += u64::from(registration.service.is_some());
@@ -93,28 +95,28 @@ async fn host(consensus: &Consensus, archive: &Store, name: &str) -> Result<u64,
 }
 
 /// Returns whether a registration is restored. Those that the leader makes for members are not: it makes them again itself.
-fn is_of_people(origin: Origin) -> bool {
+fn is_restorable(origin: Origin) -> bool {
     origin != Origin::Cluster
 }
 
 /// Returns the registrations of an archived host that `now` lacks.
-fn missing<'h>(archived: &'h HostRows, now: &HostRows) -> Result<Vec<Registration<'h>>, DecodeError> {
+fn missing_registrations<'h>(archived: &'h HostRows, now: &HostRows) -> Result<Vec<Registration<'h>>, DecodeError> {
     let Some(node) = archived.node()?.map(|row| row.value) else { return Ok(Vec::new()) };
     let (services_now, checks_now) = (now.services()?, now.checks()?);
     let lacks_service = |id: &str| !services_now.iter().any(|row| row.value.id.eq_ignore_ascii_case(id));
     let lacks_check = |id: &str| !checks_now.iter().any(|row| row.value.id.eq_ignore_ascii_case(id));
     let services: Vec<Service<'_>> = archived.services()?.into_iter().map(|row| row.value).collect();
-    let services = services.into_iter().filter(|service| is_of_people(service.origin) && lacks_service(service.id));
+    let services = services.into_iter().filter(|service| is_restorable(service.origin) && lacks_service(service.id));
     let checks: Vec<Check<'_>> = archived.checks()?.into_iter().map(|row| row.value).collect();
-    let was_member = checks.iter().any(|check| check.id == SERF_HEALTH && !is_of_people(check.origin));
+    let was_member = checks.iter().any(|check| check.id == SERF_HEALTH && !is_restorable(check.origin));
     let checks: Vec<Check<'_>> =
-        checks.into_iter().filter(|check| is_of_people(check.origin) && lacks_check(check.id)).collect();
+        checks.into_iter().filter(|check| is_restorable(check.origin) && lacks_check(check.id)).collect();
     // The id is left out: it may belong to a host that has another name now, and that host would lose it.
     let nameless = Node { id: "", ..node };
     let mut missing: Vec<Registration<'_>> = services
         .map(|service| Registration { node: nameless.clone(), service: Some(service), ..Registration::default() })
         .collect();
-    let parts = checks.chunks(CHECKS_AT_ONCE).map(|part| Registration {
+    let parts = checks.chunks(CHECKS_PER_WRITE).map(|part| Registration {
         node: nameless.clone(),
         checks: part.to_vec(),
         ..Registration::default()
@@ -125,13 +127,16 @@ fn missing<'h>(archived: &'h HostRows, now: &HostRows) -> Result<Vec<Registratio
     } else if !was_member {
         missing.insert(0, Registration { node: nameless, ..Registration::default() });
     } else if !missing.is_empty() {
-        missing.insert(0, Registration { checks: vec![absent(node.name)], node: nameless, ..Registration::default() });
+        missing.insert(
+            0,
+            Registration { checks: vec![absence_check(node.name)], node: nameless, ..Registration::default() },
+        );
     }
     Ok(missing)
 }
 
 /// Returns a critical check, which makes the services of a host unavailable until it joins again.
-fn absent(node: &str) -> Check<'_> {
+fn absence_check(node: &str) -> Check<'_> {
     Check {
         node,
         id: SERF_HEALTH,
@@ -144,10 +149,10 @@ fn absent(node: &str) -> Check<'_> {
 
 /// Returns the hosts that were members. In a state that continues with a single member, they count as absent until they join, and keep
 /// their registrations. Otherwise the leader would remove them with their services, as it does with members that have left.
-pub(super) fn without_members(view: &View) -> Result<Vec<HostRows>, StateError> {
+pub(super) fn member_hosts(view: &View) -> Result<Vec<HostRows>, StateError> {
     let mut members = Vec::new();
     for name in names(view)? {
-        if view.check(&name, SERF_HEALTH)?.is_some_and(|check| !is_of_people(check.value.origin)) {
+        if view.check(&name, SERF_HEALTH)?.is_some_and(|check| !is_restorable(check.value.origin)) {
             members.push(view.host(&name)?);
         }
     }
@@ -155,10 +160,10 @@ pub(super) fn without_members(view: &View) -> Result<Vec<HostRows>, StateError> 
 }
 
 /// Returns the command that marks a host as absent.
-pub(super) fn leave_absent(host: &HostRows) -> Result<Option<Registration<'_>>, DecodeError> {
+pub(super) fn mark_absent(host: &HostRows) -> Result<Option<Registration<'_>>, DecodeError> {
     let node = host.node()?.map(|row| row.value);
     Ok(node.map(|node| Registration {
-        checks: vec![absent(node.name)],
+        checks: vec![absence_check(node.name)],
         node: Node { id: "", ..node },
         ..Registration::default()
     }))
@@ -168,8 +173,8 @@ pub(super) fn leave_absent(host: &HostRows) -> Result<Option<Registration<'_>>, 
 pub async fn keep_for_lost_members(consensus: &Consensus) -> Result<(), RestoreError> {
     let undecoded = |error: DecodeError| RestoreError::Source { why: chain(&error) };
     let lost = consensus.state().view().and_then(|view| other_servers(&view, &consensus.identity().name));
-    for host in lost.map_err(unread)? {
-        let registrations = missing(&host, &HostRows::default()).map_err(undecoded)?;
+    for host in lost.map_err(read_error)? {
+        let registrations = missing_registrations(&host, &HostRows::default()).map_err(undecoded)?;
         // The leader removes a host without registrations.
         let Some(node) = registrations.first().map(|first| first.node.name) else { continue };
         // This ends the sessions of the host, and removes the rows that described it as a member.
@@ -185,7 +190,7 @@ pub async fn keep_for_lost_members(consensus: &Consensus) -> Result<(), RestoreE
 fn other_servers(view: &View, own: &str) -> Result<Vec<HostRows>, StateError> {
     let mut servers = Vec::new();
     for name in names(view)? {
-        let belongs = view.check(&name, SERF_HEALTH)?.is_some_and(|check| !is_of_people(check.value.origin));
+        let belongs = view.check(&name, SERF_HEALTH)?.is_some_and(|check| !is_restorable(check.value.origin));
         if belongs && !name.eq_ignore_ascii_case(own) && view.agent_host(&name)?.is_none() {
             servers.push(view.host(&name)?);
         }

@@ -1,8 +1,8 @@
 //! Restores the state of an earlier point in time from a base archive and the log that follows it.
 
-use super::archive::{Archive, Made, MakeError, Maker, Restored, make};
-use super::chain::{Break, Chain, ChainError};
-use super::moment::{Reached, Search, Unknown, Until};
+use super::archive::{Archive, CreateError, Creator, NewArchive, RestoredState, create};
+use super::chain::{Chain, ChainBreak, ChainError};
+use super::point_in_time::{PointError, PointSearch, RestorePoint, RestoreTarget};
 use super::segment::{command, stamp_of};
 use crate::raft_types::{Entry, EntryPayload, StoredMembership};
 use crate::storage::codec;
@@ -10,24 +10,24 @@ use konsul_state::{Index, StateError, Store, Writer};
 use std::fs::File;
 
 /// Commands that are applied in one transaction.
-const TOGETHER: usize = 2_000;
+const COMMANDS_PER_TXN: usize = 2_000;
 
 /// The reason why a point in time cannot be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
     #[error(transparent)]
-    Make(#[from] MakeError),
+    Create(#[from] CreateError),
     #[error("apply the log")]
     State(#[from] StateError),
     #[error(transparent)]
     Chain(#[from] ChainError),
     #[error(transparent)]
-    Unknown(#[from] Unknown),
+    Unknown(#[from] PointError),
     /// The rest of the log exists but cannot be used.
     #[error("{end}")]
-    Broken { end: Unknown, source: Break },
+    Broken { end: PointError, source: ChainBreak },
     #[error("the log after the archive is incomplete")]
-    Incomplete { source: Break },
+    Incomplete { source: ChainBreak },
 }
 
 /// Finds the point in time in the log that follows the archive. `present` is the last entry that the cluster has applied by now, if known.
@@ -35,27 +35,27 @@ pub enum ReplayError {
 pub fn find(
     base: &Archive,
     log: &mut Chain,
-    until: Until,
+    until: RestoreTarget,
     present: Option<u64>,
     now_ms: u64,
-) -> Result<Reached, ReplayError> {
-    let mut search = Search::behind(base.header.last.index, base.until, until, now_ms)?;
+) -> Result<RestorePoint, ReplayError> {
+    let mut search = PointSearch::after_archive(base.header.last.index, base.last_accepted, until, now_ms)?;
     log.walk(|entries| {
         entries.iter().map(stamp_of).for_each(|entry| search.add(entry));
         Ok::<_, ChainError>(true)
     })?;
     match (search.decide(present), log.take_break()) {
-        (Ok(_), Some(source)) if until == Until::Everything => Err(ReplayError::Incomplete { source }),
-        (Err(end @ Unknown::Ends { .. }), Some(source)) => Err(ReplayError::Broken { end, source }),
+        (Ok(_), Some(source)) if until == RestoreTarget::EndOfLog => Err(ReplayError::Incomplete { source }),
+        (Err(end @ PointError::LogEnds { .. }), Some(source)) => Err(ReplayError::Broken { end, source }),
         (found, _) => Ok(found?),
     }
 }
 
 /// Applies the log to a restored base archive, up to the point in time.
-pub fn replay(restored: &Restored, log: &mut Chain, reached: Reached) -> Result<(), ReplayError> {
+pub fn replay(restored: &RestoredState, log: &mut Chain, reached: RestorePoint) -> Result<(), ReplayError> {
     log.walk(|entries| {
         let wanted = entries.iter().take_while(|entry| entry.log_id.index <= reached.index).count();
-        for some in entries[..wanted].chunks(TOGETHER) {
+        for some in entries[..wanted].chunks(COMMANDS_PER_TXN) {
             apply(restored.store(), some)?;
         }
         Ok::<_, ReplayError>(wanted == entries.len())
@@ -86,13 +86,18 @@ fn apply(store: &Store, entries: &[Entry]) -> Result<(), StateError> {
 }
 
 /// Creates an archive of the reached state, as if it had been made at that point in time.
-pub fn archive_of(restored: &Restored, base: &Archive, reached: Reached, content: File) -> Result<Made, ReplayError> {
-    let maker = Maker {
+pub fn archive_of(
+    restored: &RestoredState,
+    base: &Archive,
+    reached: RestorePoint,
+    content: File,
+) -> Result<NewArchive, ReplayError> {
+    let maker = Creator {
         cluster_id: base.header.cluster_id,
         epoch: base.header.epoch,
-        node: base.header.made_by.clone(),
+        node: base.header.created_by.clone(),
         datacenter: base.datacenter.clone(),
         now_ms: if reached.time_ms == 0 { base.header.created_ms } else { reached.time_ms },
     };
-    Ok(make(&restored.store().view()?, maker, content)?)
+    Ok(create(&restored.store().view()?, maker, content)?)
 }

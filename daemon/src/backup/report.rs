@@ -15,16 +15,16 @@ use tokio_util::sync::CancellationToken;
 const KEY: &[u8] = b"backup";
 /// The key of the record about the last archive in the cluster's own archive directory. It is a separate record, because nodes of earlier
 /// versions accept no further field in the first one.
-const SHELF_KEY: &[u8] = b"backup-shelf";
+const DESTINATION_KEY: &[u8] = b"backup-shelf";
 const VERSION: u8 = 1;
 /// Interval at which the metrics are updated from the record. Backups are far less frequent.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Attempts to write a report when concurrent reports change the record first.
 const ATTEMPTS_MAX: usize = 10;
 
 /// One backup or verification of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Done {
+pub struct BackupRun {
     /// The time, by the clock of the node that received the report.
     pub time_ms: u64,
     /// The log index of the archive.
@@ -35,11 +35,11 @@ pub struct Done {
 
 /// The last report of each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Reported {
-    pub saved: Option<Done>,
-    pub verified: Option<Done>,
+pub struct LastReports {
+    pub saved: Option<BackupRun>,
+    pub verified: Option<BackupRun>,
     /// The last archive that was saved among the cluster's own archives, and not into another file.
-    pub on_shelf: Option<Done>,
+    pub in_destination: Option<BackupRun>,
 }
 
 /// The reason why a report was not written.
@@ -53,16 +53,16 @@ pub enum ReportError {
     Busy,
 }
 
-fields!(Done { time_ms, index, bytes, took_ms });
+fields!(BackupRun { time_ms, index, bytes, took_ms });
 
 /// The content of a record. The record of the cluster's own archives leaves `verified` empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Last {
-    saved: Option<Done>,
-    verified: Option<Done>,
+struct ReportRecord {
+    saved: Option<BackupRun>,
+    verified: Option<BackupRun>,
 }
 
-fields!(Last { saved, verified });
+fields!(ReportRecord { saved, verified });
 
 /// Decodes a record about backups. A missing one has the default value.
 pub(super) fn read<'r, T: Decode<'r> + Default>(version: u8, record: Option<&'r [u8]>) -> Result<T, StateError> {
@@ -71,18 +71,18 @@ pub(super) fn read<'r, T: Decode<'r> + Default>(version: u8, record: Option<&'r 
         .map_err(|source| StateError::Record { table: "records", source })
 }
 
-impl Last {
-    fn read(view: &View, key: &[u8]) -> Result<Last, StateError> {
+impl ReportRecord {
+    fn read(view: &View, key: &[u8]) -> Result<ReportRecord, StateError> {
         read(VERSION, view.record(key)?.map(|(record, _)| record))
     }
 }
 
-impl Reported {
+impl LastReports {
     /// Reads the last reports from a view.
-    pub fn of(view: &View) -> Result<Reported, StateError> {
-        let Last { saved, verified } = Last::read(view, KEY)?;
-        let Last { saved: on_shelf, .. } = Last::read(view, SHELF_KEY)?;
-        Ok(Reported { saved, verified, on_shelf })
+    pub fn of(view: &View) -> Result<LastReports, StateError> {
+        let ReportRecord { saved, verified } = ReportRecord::read(view, KEY)?;
+        let ReportRecord { saved: in_destination, .. } = ReportRecord::read(view, DESTINATION_KEY)?;
+        Ok(LastReports { saved, verified, in_destination })
     }
 }
 
@@ -90,18 +90,18 @@ impl Reported {
 pub(super) async fn report(
     consensus: &Consensus,
     kind: BackupKind,
-    done: Done,
-    on_shelf: bool,
+    done: BackupRun,
+    in_destination: bool,
 ) -> Result<(), ReportError> {
-    if on_shelf && kind == BackupKind::Saved {
-        write(consensus, SHELF_KEY, kind, done).await?;
+    if in_destination && kind == BackupKind::Saved {
+        write(consensus, DESTINATION_KEY, kind, done).await?;
     }
     write(consensus, KEY, kind, done).await
 }
 
-async fn write(consensus: &Consensus, key: &[u8], kind: BackupKind, done: Done) -> Result<(), ReportError> {
+async fn write(consensus: &Consensus, key: &[u8], kind: BackupKind, done: BackupRun) -> Result<(), ReportError> {
     let change = |record: Option<&[u8]>| {
-        let mut last: Last = read(VERSION, record)?;
+        let mut last: ReportRecord = read(VERSION, record)?;
         match kind {
             BackupKind::Saved => last.saved = Some(done),
             BackupKind::Verified => last.verified = Some(done),
@@ -127,7 +127,7 @@ pub(super) async fn update(
         let Some((value, index)) = prepare()? else { return Ok(()) };
         let written = consensus.propose(&WriteRecord { key, value: &value, index }).await?;
         // This node may not have applied the write yet, nor a concurrent report that came first.
-        tokio::time::timeout(LOOK, consensus.watches().applied_at_least(written.index)).await.unwrap_or(());
+        tokio::time::timeout(POLL_INTERVAL, consensus.watches().applied_at_least(written.index)).await.unwrap_or(());
         if written.outcome {
             return Ok(());
         }
@@ -136,10 +136,10 @@ pub(super) async fn update(
 }
 
 /// Updates the metrics of this node from the record, until `stop`.
-pub async fn follow(consensus: Consensus, metrics: BackupMetrics, stop: CancellationToken) {
+pub async fn update_metrics(consensus: Consensus, metrics: BackupMetrics, stop: CancellationToken) {
     while !stop.is_cancelled() {
-        match consensus.state().view().and_then(|view| Reported::of(&view)) {
-            Ok(Reported { saved, verified, on_shelf: _ }) => {
+        match consensus.state().view().and_then(|view| LastReports::of(&view)) {
+            Ok(LastReports { saved, verified, in_destination: _ }) => {
                 for (kind, done) in [(BackupKind::Saved, saved), (BackupKind::Verified, verified)] {
                     if let Some(done) = done {
                         metrics.set(kind, (done.time_ms, done.took_ms), done.index, done.bytes);
@@ -148,7 +148,7 @@ pub async fn follow(consensus: Consensus, metrics: BackupMetrics, stop: Cancella
             }
             Err(error) => tracing::warn!(error = %chain(&error), "cannot read the reports of backups"),
         }
-        stop.run_until_cancelled(tokio::time::sleep(LOOK)).await;
+        stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
     }
 }
 
@@ -158,10 +158,10 @@ mod tests {
 
     #[test]
     fn a_report_survives_encoding() {
-        let done = Done { time_ms: 1_800_000_000_000, index: 508, bytes: 12_345, took_ms: 17 };
-        let other = Done { index: 400, ..done };
+        let done = BackupRun { time_ms: 1_800_000_000_000, index: 508, bytes: 12_345, took_ms: 17 };
+        let other = BackupRun { index: 400, ..done };
         for (saved, verified) in [(None, None), (Some(done), None), (Some(done), Some(other))] {
-            let last = Last { saved, verified };
+            let last = ReportRecord { saved, verified };
             assert_eq!(decode_versioned(VERSION, "report", &encode_versioned(VERSION, &last)), Ok(last));
         }
     }

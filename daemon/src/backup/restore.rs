@@ -12,7 +12,7 @@ use konsul_state::{EndHolders, Entry, Index, NotApplied, Proposal, Restore, Stag
 use tokio::sync::mpsc;
 
 /// The distance by which the log jumps ahead: more entries than any cluster writes between two archives that operators still restore.
-const LEAP: u64 = 1_000_000;
+const INDEX_LEAP: u64 = 1_000_000;
 /// No log reaches this index in thousands of years, so an archive with a greater one is damaged.
 const INDEX_MAX: u64 = 1 << 53;
 /// Bytes of keys and values that one log entry stages.
@@ -20,11 +20,11 @@ const STAGE_BYTES_MAX: usize = 256 * 1024;
 /// Chunks that may wait to be written to the log.
 const CHUNKS_WAITING_MAX: usize = 2;
 /// If more sessions hold keys, most of them end in log entries before the last one, because applying an entry delays all others.
-const HOLDERS_AT_ONCE: usize = 1_000;
+const HOLDERS_PER_ENTRY: usize = 1_000;
 
 /// Returns the first index of a log that continues after an archive with this index. No client can have seen it.
-pub fn leap(archived: u64) -> Index {
-    Index::new(archived.saturating_add(LEAP))
+pub fn leap_index(archived: u64) -> Index {
+    Index::new(archived.saturating_add(INDEX_LEAP))
 }
 
 /// A key and its value on the way into the cluster.
@@ -51,7 +51,7 @@ impl KeyEntry {
 
     /// Raises the lock index above every one that a client has seen. A lock index is never higher than the index of the log entry that set
     /// it, in this cluster or in the archive's, and the log is beyond both.
-    fn locked_anew(self, reached: Index) -> KeyEntry {
+    fn raise_lock_index(self, reached: Index) -> KeyEntry {
         let lock_index = if self.lock_index == 0 { 0 } else { self.lock_index.max(reached.get()) };
         KeyEntry { lock_index, ..self }
     }
@@ -82,7 +82,7 @@ impl Origin {
     /// after the archive was made. An archive that does not name its cluster is treated as one of this cluster.
     fn index_min(&self, ours: [u8; 16]) -> Index {
         match self.cluster_id {
-            Some(other) if other != ours => leap(self.index),
+            Some(other) if other != ours => leap_index(self.index),
             Some(_) | None => Index::new(self.index),
         }
     }
@@ -105,7 +105,7 @@ pub enum RestoreError {
 
 /// The result of a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Replaced {
+pub struct RestoreOutcome {
     pub entries: u64,
     /// The index of the log entry that replaced the content. It is the modify index of every key.
     pub index: Index,
@@ -113,7 +113,7 @@ pub struct Replaced {
 
 /// The receiver of the entries was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Gone;
+pub struct ReceiverDropped;
 
 /// Collects entries into chunks for the log. It blocks, so it runs on a thread that may block.
 #[derive(Debug)]
@@ -133,15 +133,15 @@ impl Chunker {
         (Chunker { sender, chunk: Vec::new(), bytes: 0 }, receiver)
     }
 
-    pub fn put(&mut self, entry: KeyEntry) -> Result<(), Gone> {
+    pub fn put(&mut self, entry: KeyEntry) -> Result<(), ReceiverDropped> {
         self.bytes += entry.key.len() + entry.value.len();
         self.chunk.push(entry);
         if self.bytes < STAGE_BYTES_MAX { Ok(()) } else { self.send() }
     }
 
-    fn send(&mut self) -> Result<(), Gone> {
+    fn send(&mut self) -> Result<(), ReceiverDropped> {
         self.bytes = 0;
-        self.sender.blocking_send(Ok(std::mem::take(&mut self.chunk))).map_err(|_| Gone)
+        self.sender.blocking_send(Ok(std::mem::take(&mut self.chunk))).map_err(|_| ReceiverDropped)
     }
 
     /// Sends the last chunk, or the error that ended the reading.
@@ -149,40 +149,40 @@ impl Chunker {
         let sent = match read {
             Ok(()) if self.chunk.is_empty() => Ok(()),
             Ok(()) => self.send(),
-            Err(why) => self.sender.blocking_send(Err(why)).map_err(|_| Gone),
+            Err(why) => self.sender.blocking_send(Err(why)).map_err(|_| ReceiverDropped),
         };
         match sent {
             // The receiver has already reported why it accepts no more.
-            Ok(()) | Err(Gone) => {}
+            Ok(()) | Err(ReceiverDropped) => {}
         }
     }
 }
 
 /// Sends every entry of a restored state, except [`EphemeralKeys`].
-pub fn entries_of(store: &Store, mut to: Chunker) {
+pub fn send_entries(store: &Store, mut to: Chunker) {
     /// The walk also ends early when the receiver was dropped, which is not an error of the state.
-    enum Stop {
+    enum ScanEnd {
         State(StateError),
-        Gone,
+        ReceiverDropped,
     }
-    impl From<StateError> for Stop {
-        fn from(error: StateError) -> Stop {
-            Stop::State(error)
+    impl From<StateError> for ScanEnd {
+        fn from(error: StateError) -> ScanEnd {
+            ScanEnd::State(error)
         }
     }
-    let walked = store.view().map_err(Stop::State).and_then(|view| {
+    let walked = store.view().map_err(ScanEnd::State).and_then(|view| {
         let ephemeral = EphemeralKeys::of(&view)?;
         view.kv_each(b"", |entry| {
             if ephemeral.contains(&entry) {
                 return Ok(());
             }
-            to.put(KeyEntry::of(&entry)).map_err(|Gone| Stop::Gone)
+            to.put(KeyEntry::of(&entry)).map_err(|ReceiverDropped| ScanEnd::ReceiverDropped)
         })
     });
     match walked {
         Ok(()) => to.end(Ok(())),
-        Err(Stop::State(error)) => to.end(Err(chain(&error))),
-        Err(Stop::Gone) => {}
+        Err(ScanEnd::State(error)) => to.end(Err(chain(&error))),
+        Err(ScanEnd::ReceiverDropped) => {}
     }
 }
 
@@ -193,14 +193,14 @@ pub async fn replace(
     origin: Origin,
     entries: u64,
     chunks: Chunks,
-) -> Result<Replaced, RestoreError> {
+) -> Result<RestoreOutcome, RestoreError> {
     if origin.index > INDEX_MAX {
         let why = format!("the archive has the index {}, which no log reaches, so it is damaged", origin.index);
         return Err(RestoreError::Refused { why });
     }
     let least = origin.index_min(consensus.identity().cluster_id);
     // The log jumps twice as far as needed, so that the next archive from the same cluster needs no jump if it is not much newer.
-    let leapt = raft::continue_beyond(consensus, least, leap(least.get())).await;
+    let leapt = raft::continue_beyond(consensus, least, leap_index(least.get())).await;
     leapt.map_err(|error| RestoreError::Leap { why: chain(&error) })?;
     let id = *uuid::Uuid::new_v4().as_bytes();
     let (_, reached) = step(consensus, &Restore::Begin { id }).await?;
@@ -221,7 +221,7 @@ pub async fn replace(
     let (entries, index) = done?;
     let message_id = events::RESTORED;
     tracing::info!(message_id, entries, index = index.get(), "the state was replaced by that of an archive");
-    Ok(Replaced { entries, index })
+    Ok(RestoreOutcome { entries, index })
 }
 
 /// Stages all entries, and returns their number.
@@ -233,7 +233,7 @@ async fn stage(
     let mut staged = 0;
     while let Some(chunk) = chunks.recv().await {
         let chunk = chunk.map_err(|why| RestoreError::Source { why })?;
-        let chunk: Vec<KeyEntry> = chunk.into_iter().map(|entry| entry.locked_anew(reached)).collect();
+        let chunk: Vec<KeyEntry> = chunk.into_iter().map(|entry| entry.raise_lock_index(reached)).collect();
         let entries = chunk.iter().map(KeyEntry::staged).collect();
         let (total, _) = step(consensus, &Restore::Stage { id, entries }).await?;
         staged += to_u64(chunk.len());
@@ -251,9 +251,9 @@ async fn stage(
 /// of its session, and the next holder has a higher fencing token.
 async fn commit(consensus: &Consensus, id: [u8; 16], entries: u64) -> Result<(u64, Index), RestoreError> {
     let mut ending = holders(consensus).await?;
-    if ending.len() > HOLDERS_AT_ONCE {
+    if ending.len() > HOLDERS_PER_ENTRY {
         let nothing = Restore::Stage { id, entries: Vec::new() };
-        for some in ending.chunks(HOLDERS_AT_ONCE) {
+        for some in ending.chunks(HOLDERS_PER_ENTRY) {
             step(consensus, &EndHolders { holders: some, step: &nothing }).await?;
         }
         // Without a lock delay, other sessions may have the keys already.
@@ -282,10 +282,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn how_far_the_log_has_to_be_follows_from_where_the_archive_was_made() {
+    fn the_minimum_log_index_depends_on_the_origin_of_the_archive() {
         let origin = |cluster_id| Origin { cluster_id, index: 70 };
         assert_eq!(origin(Some([1; 16])).index_min([1; 16]), Index::new(70));
         assert_eq!(origin(None).index_min([1; 16]), Index::new(70));
-        assert_eq!(origin(Some([2; 16])).index_min([1; 16]), leap(70));
+        assert_eq!(origin(Some([2; 16])).index_min([1; 16]), leap_index(70));
     }
 }

@@ -2,7 +2,7 @@
 //! names the previous segment, so that a missing or exchanged one is detected.
 
 use super::archive::{ArchiveError, FIXED_BYTES, FORMAT, HEADER_BYTES_MAX, ZSTD_LEVEL, damaged, head};
-use super::moment::{Accepted, Stamp};
+use super::point_in_time::{AcceptTime, EntryStamp};
 use crate::raft_types::{Entry, EntryPayload};
 use crate::storage::codec;
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 use std::io;
 
 /// The kind of archive, which is stored after the length of the header.
-const SEGMENT: u8 = 2;
+const KIND_SEGMENT: u8 = 2;
 /// Upper bound of the unpacked content. A segment is closed long before it reaches this.
 const PLAIN_BYTES_MAX: u64 = 1 << 30;
 
@@ -39,7 +39,7 @@ pub(super) struct SegmentHead {
 }
 
 /// Creates the file of a segment with these entries. There must be at least one.
-pub fn make_segment(lineage: Lineage, entries: &[Entry]) -> io::Result<(Vec<u8>, SegmentInfo)> {
+pub fn create_segment(lineage: Lineage, entries: &[Entry]) -> io::Result<(Vec<u8>, SegmentInfo)> {
     let mut plain = Writer::new();
     for entry in entries {
         let mut record = Writer::new();
@@ -48,17 +48,17 @@ pub fn make_segment(lineage: Lineage, entries: &[Entry]) -> io::Result<(Vec<u8>,
     }
     let plain = plain.into_vec();
     let content = zstd::encode_all(plain.as_slice(), ZSTD_LEVEL)?;
-    let (first, last) = ends(entries);
+    let (first, last) = index_range(entries);
     let header = Header {
         lineage,
         first,
         last,
-        until_ms: until(entries),
+        until_ms: latest_time_ms(entries),
         plain_bytes: to_u64(plain.len()),
         content_bytes: to_u64(content.len()),
         content_sha256: Sha256::digest(&content).into(),
     };
-    let (mut file, id) = head(&encode_versioned(SEGMENT, &header));
+    let (mut file, id) = head(&encode_versioned(KIND_SEGMENT, &header));
     file.extend_from_slice(&content);
     let facts = SegmentInfo {
         id: Digest(id).to_string(),
@@ -91,7 +91,7 @@ fn split(file: &[u8]) -> Result<(SegmentHead, Header, &[u8]), ArchiveError> {
     let cut = || damaged("a segment is cut off".to_owned());
     let fixed = file.get(..FIXED_BYTES).ok_or_else(cut)?;
     if fixed[..8] != MAGIC {
-        return Err(ArchiveError::Foreign);
+        return Err(ArchiveError::NotAnArchive);
     }
     let len = usize::try_from(u32::from_le_bytes(fixed[9..].try_into().expect("four bytes"))).expect("32 bits fit");
     if len > HEADER_BYTES_MAX {
@@ -106,7 +106,7 @@ fn split(file: &[u8]) -> Result<(SegmentHead, Header, &[u8]), ArchiveError> {
     if head[8] != FORMAT {
         return Err(ArchiveError::Format { found: head[8] });
     }
-    let header: Header = decode_versioned(SEGMENT, "kind of archive", &head[FIXED_BYTES..])
+    let header: Header = decode_versioned(KIND_SEGMENT, "kind of archive", &head[FIXED_BYTES..])
         .map_err(|source| ArchiveError::Header { source })?;
     let head = SegmentHead { lineage: header.lineage, id, first: header.first, last: header.last };
     Ok((head, header, content))
@@ -155,22 +155,22 @@ pub(super) fn command(entry: &Entry) -> Option<&Bytes> {
 }
 
 /// Returns the index and time of an entry, which the search for a point in time needs.
-pub(super) fn stamp_of(entry: &Entry) -> Stamp {
+pub(super) fn stamp_of(entry: &Entry) -> EntryStamp {
     let accepted = match command(entry).map(|command| times_of(command)) {
-        Some(Some(times)) => Accepted::At(times),
-        Some(None) => Accepted::Unknown,
-        None => Accepted::Internal,
+        Some(Some(times)) => AcceptTime::At(times),
+        Some(None) => AcceptTime::Unknown,
+        None => AcceptTime::Internal,
     };
-    Stamp { index: entry.log_id.index, accepted }
+    EntryStamp { index: entry.log_id.index, accepted }
 }
 
 /// Returns the latest time of the commands, which is not that of the last one if the next leader's clock is behind.
-fn until(entries: &[Entry]) -> u64 {
+fn latest_time_ms(entries: &[Entry]) -> u64 {
     let times = entries.iter().filter_map(|entry| times_of(command(entry)?));
     times.map(|times| times.wall_ms).max().unwrap_or(0)
 }
 
-fn ends(entries: &[Entry]) -> (u64, u64) {
+fn index_range(entries: &[Entry]) -> (u64, u64) {
     let index = |entry: Option<&Entry>| entry.map_or(0, |entry| entry.log_id.index);
     (index(entries.first()), index(entries.last()))
 }

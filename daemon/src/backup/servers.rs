@@ -23,7 +23,7 @@ impl StoredDestination {
         Self { location: destination.location.clone(), encryption: destination.encryption.clone() }
     }
 
-    pub(super) fn shown(&self) -> BackupDestination {
+    pub(super) fn to_api(&self) -> BackupDestination {
         BackupDestination { location: self.location.clone(), encryption: self.encryption.clone() }
     }
 }
@@ -51,10 +51,10 @@ fields!(Record { first_id_max, servers });
 
 impl Server {
     /// Returns the destination that an operator has configured there for the cluster.
-    fn chosen(&self) -> Option<BackupDestination> {
+    fn configured_destination(&self) -> Option<BackupDestination> {
         self.destination
             .as_ref()
-            .map(StoredDestination::shown)
+            .map(StoredDestination::to_api)
             .filter(|shown| shown.is_configured() && !self.has_own_copy)
     }
 
@@ -73,9 +73,9 @@ impl Server {
 
     fn settings(&self) -> BackupSettings {
         BackupSettings {
-            destination: self.destination.as_ref().map(StoredDestination::shown),
+            destination: self.destination.as_ref().map(StoredDestination::to_api),
             own_copy: self.has_own_copy,
-            log: self.log.as_ref().map(StoredDestination::shown),
+            log: self.log.as_ref().map(StoredDestination::to_api),
             receiver: self.receiver.clone(),
         }
     }
@@ -96,9 +96,12 @@ pub async fn record_settings(consensus: &Consensus, settings: &BackupSettings) -
         own.merge(settings);
         let is_member = |server: &Server| consensus.member(server.node_id).is_some();
         // The destination of a former member is remembered until a member has one, so that its loss stays a problem.
-        let is_replaced =
-            before.servers.iter().chain([&own]).any(|server| is_member(server) && server.chosen().is_some());
-        let stays = |server: &Server| is_member(server) || (server.chosen().is_some() && !is_replaced);
+        let is_replaced = before
+            .servers
+            .iter()
+            .chain([&own])
+            .any(|server| is_member(server) && server.configured_destination().is_some());
+        let stays = |server: &Server| is_member(server) || (server.configured_destination().is_some() && !is_replaced);
         after.servers.retain(|server| server.node_id != node_id && stays(server));
         after.servers.push(own);
         after.servers.sort_by_key(|server| server.node_id);
@@ -128,7 +131,7 @@ pub fn with_settings(
 pub fn former_destination(view: &View, members: &[BackupServer]) -> Result<Option<BackupDestination>, StateError> {
     let Record { servers, .. } = read(VERSION, view.record(KEY)?.map(|(record, _)| record))?;
     let former = servers.iter().filter(|server| members.iter().all(|member| member.id != server.node_id));
-    Ok(former.rev().find_map(Server::chosen))
+    Ok(former.rev().find_map(Server::configured_destination))
 }
 
 /// Returns the backup destination of the cluster, and a voter that has it. Numbers count only among equally safe destinations: voters

@@ -1,7 +1,7 @@
 //! Decides whether a report concerns the backup of the cluster or an extra copy, and describes all reports.
 
 use super::failures::{FORMER_SERVER, Failure, JobResult, failures};
-use super::report::{Done, ReportError, Reported, read, report, update};
+use super::report::{BackupRun, LastReports, ReportError, read, report, update};
 use super::servers::{StoredDestination, cluster_destination, with_settings};
 use crate::metrics;
 use crate::raft::{Consensus, MemberStatus};
@@ -19,34 +19,34 @@ const VERSION: u8 = 1;
 
 /// The source of a report. It repeats the report, because an earlier version may have replaced that one since.
 #[derive(Debug, Clone)]
-struct Source {
-    done: Done,
+struct ReportSource {
+    done: BackupRun,
     node: String,
     destination: StoredDestination,
 }
 
-fields!(Source { done, node, destination });
+fields!(ReportSource { done, node, destination });
 
 #[derive(Debug, Clone)]
-struct Period {
+struct StoredPeriod {
     location: String,
     from: String,
     from_index: u64,
     until: String,
 }
 
-fields!(Period { location, from, from_index, until });
+fields!(StoredPeriod { location, from, from_index, until });
 
 #[derive(Debug, Default)]
 struct Details {
-    saved: Option<Source>,
-    verified: Option<Source>,
-    on_shelf: Option<Source>,
-    verified_copy: Option<Source>,
-    restorable: Option<Period>,
+    saved: Option<ReportSource>,
+    verified: Option<ReportSource>,
+    in_destination: Option<ReportSource>,
+    verified_copy: Option<ReportSource>,
+    restorable: Option<StoredPeriod>,
 }
 
-fields!(Details { saved, verified, on_shelf, verified_copy, restorable });
+fields!(Details { saved, verified, in_destination, verified_copy, restorable });
 
 /// What a successful operation means for the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,23 +54,23 @@ enum Scope {
     /// It was done in the cluster's backup destination, and ends the failures there.
     Destination,
     /// It counts for the age of backups or tests: the archive is from that destination, or no operator has chosen one.
-    Age,
+    AgeOnly,
     ExtraCopy,
 }
 
 impl Scope {
-    fn of(told: &BackupReport, status: &BackupStatus) -> Self {
-        let Some((at, cluster)) = told.destination.as_ref().zip(status.destination.as_ref()) else {
-            return if told.on_shelf { Self::Destination } else { Self::Age };
+    fn of(reported: &BackupReport, status: &BackupStatus) -> Self {
+        let Some((at, cluster)) = reported.destination.as_ref().zip(status.destination.as_ref()) else {
+            return if reported.on_shelf { Self::Destination } else { Self::AgeOnly };
         };
-        if told.on_shelf && at.location == cluster.location {
+        if reported.on_shelf && at.location == cluster.location {
             return Self::Destination;
         }
         // The machine with the private key may test a copy of the newest archive.
         let is_from_there = Path::new(&at.location).starts_with(&cluster.location)
-            || status.on_shelf.as_ref().is_some_and(|newest| newest.index == told.index);
-        if !cluster.is_configured() || (told.kind == BackupKind::Verified && is_from_there) {
-            Self::Age
+            || status.on_shelf.as_ref().is_some_and(|newest| newest.index == reported.index);
+        if !cluster.is_configured() || (reported.kind == BackupKind::Verified && is_from_there) {
+            Self::AgeOnly
         } else {
             Self::ExtraCopy
         }
@@ -78,21 +78,21 @@ impl Scope {
 }
 
 impl Details {
-    fn add(&mut self, source: Source, scope: Scope, told: &BackupReport) {
-        let location = source.destination.shown().location;
+    fn add(&mut self, source: ReportSource, scope: Scope, reported: &BackupReport) {
+        let location = source.destination.to_api().location;
         if let Some(RestorablePeriod { from, from_index, until }) =
-            told.restorable.clone().filter(|_| scope == Scope::Destination)
+            reported.restorable.clone().filter(|_| scope == Scope::Destination)
         {
-            self.restorable = Some(Period { location, from, from_index, until });
+            self.restorable = Some(StoredPeriod { location, from, from_index, until });
         }
-        match (told.kind == BackupKind::Saved, scope) {
+        match (reported.kind == BackupKind::Saved, scope) {
             (true, Scope::Destination) => {
-                self.on_shelf = Some(source.clone());
+                self.in_destination = Some(source.clone());
                 self.saved = Some(source);
             }
-            (true, Scope::Age) => self.saved = Some(source),
+            (true, Scope::AgeOnly) => self.saved = Some(source),
             (true, Scope::ExtraCopy) => {}
-            (false, Scope::Destination | Scope::Age) => self.verified = Some(source),
+            (false, Scope::Destination | Scope::AgeOnly) => self.verified = Some(source),
             (false, Scope::ExtraCopy) => self.verified_copy = Some(source),
         }
     }
@@ -102,21 +102,22 @@ impl Details {
 pub async fn record_success(
     consensus: &Consensus,
     kind: metrics::BackupKind,
-    told: &BackupReport,
+    reported: &BackupReport,
     time_ms: u64,
 ) -> Result<Option<JobResult>, ReportError> {
     let before = status(&consensus.state().view()?, consensus)?;
-    let scope = Scope::of(told, &before);
-    let done = Done { time_ms, index: told.index, bytes: told.bytes, took_ms: told.took_ms };
+    let scope = Scope::of(reported, &before);
+    let done = BackupRun { time_ms, index: reported.index, bytes: reported.bytes, took_ms: reported.took_ms };
     let node = consensus.status().node;
     if scope != Scope::ExtraCopy {
         report(consensus, kind, done, scope == Scope::Destination).await?;
     }
-    if let Some(destination) = &told.destination {
-        let source = Source { done, node: node.info.name.clone(), destination: StoredDestination::of(destination) };
+    if let Some(destination) = &reported.destination {
+        let source =
+            ReportSource { done, node: node.info.name.clone(), destination: StoredDestination::of(destination) };
         let change = |record: Option<&[u8]>| {
             let mut details: Details = read(VERSION, record)?;
-            details.add(source.clone(), scope, told);
+            details.add(source.clone(), scope, reported);
             Ok(Some(encode_versioned(VERSION, &details)).filter(|after| Some(after.as_slice()) != record))
         };
         update(consensus, KEY, change).await?;
@@ -125,18 +126,18 @@ pub async fn record_success(
         return Ok(Some(JobResult::Succeeded { node_id: node.id }));
     }
     let own = before.settings_of(&node.info.name).and_then(|own| own.destination.as_ref());
-    let is_own = own.zip(told.destination.as_ref()).is_some_and(|(own, at)| own.location == at.location);
-    Ok((told.on_shelf && is_own).then_some(JobResult::Resolved { node_id: node.id }))
+    let is_own = own.zip(reported.destination.as_ref()).is_some_and(|(own, at)| own.location == at.location);
+    Ok((reported.on_shelf && is_own).then_some(JobResult::Resolved { node_id: node.id }))
 }
 
-fn shown(done: Done, source: Option<Source>) -> CompletedBackup {
+fn to_api(done: BackupRun, source: Option<ReportSource>) -> CompletedBackup {
     let source = source.filter(|source| source.done == done);
     CompletedBackup {
         time: rfc3339(done.time_ms),
         index: done.index,
         bytes: done.bytes,
         took_ms: done.took_ms,
-        destination: source.as_ref().map(|source| source.destination.shown()),
+        destination: source.as_ref().map(|source| source.destination.to_api()),
         node: source.map(|source| source.node),
     }
 }
@@ -156,16 +157,20 @@ pub fn status(view: &View, consensus: &Consensus) -> Result<BackupStatus, StateE
     };
     let servers = with_settings(view, consensus.status().members.into_iter().map(server))?;
     let destination: Option<BackupDestination> = cluster_destination(&servers).map(|(found, _)| found.clone());
-    let Reported { saved, verified, on_shelf } = Reported::of(view)?;
+    let LastReports { saved, verified, in_destination } = LastReports::of(view)?;
     let details: Details = read(VERSION, view.record(KEY)?.map(|(record, _)| record))?;
     let period =
         details.restorable.filter(|period| destination.as_ref().is_none_or(|now| now.location == period.location));
     Ok(BackupStatus {
-        saved: saved.map(|done| shown(done, details.saved)),
-        verified: verified.map(|done| shown(done, details.verified)),
-        on_shelf: on_shelf.map(|done| shown(done, details.on_shelf)),
-        verified_copy: details.verified_copy.map(|source| shown(source.done, Some(source))),
-        restorable: period.map(|Period { from, from_index, until, .. }| RestorablePeriod { from, from_index, until }),
+        saved: saved.map(|done| to_api(done, details.saved)),
+        verified: verified.map(|done| to_api(done, details.verified)),
+        on_shelf: in_destination.map(|done| to_api(done, details.in_destination)),
+        verified_copy: details.verified_copy.map(|source| to_api(source.done, Some(source))),
+        restorable: period.map(|StoredPeriod { from, from_index, until, .. }| RestorablePeriod {
+            from,
+            from_index,
+            until,
+        }),
         failures: failures(view)?.into_iter().filter_map(of_member).collect(),
         destination,
         servers,
@@ -185,19 +190,20 @@ mod tests {
             (!location.is_empty())
                 .then(|| BackupDestination { location: location.to_owned(), encryption: String::new() })
         };
-        for (cluster, kind, location, on_shelf, expected) in [
+        for (cluster, kind, location, on_destination, expected) in [
             ("s3://b", Saved, "s3://b", true, Scope::Destination),
             ("s3://b", Saved, DEFAULT_DESTINATION, true, Scope::ExtraCopy),
             ("s3://b", Saved, "/one.kbs", false, Scope::ExtraCopy),
-            ("s3://b", Verified, "s3://b/c/one.kbs", false, Scope::Age),
+            ("s3://b", Verified, "s3://b/c/one.kbs", false, Scope::AgeOnly),
             ("s3://b", Verified, "s3://b2/one.kbs", false, Scope::ExtraCopy),
             ("s3://b", Saved, "", true, Scope::Destination),
-            (DEFAULT_DESTINATION, Saved, "/copy", true, Scope::Age),
+            (DEFAULT_DESTINATION, Saved, "/copy", true, Scope::AgeOnly),
             ("", Saved, "/copy", true, Scope::Destination),
         ] {
-            let told = BackupReport { kind, on_shelf, destination: at(location), ..BackupReport::default() };
+            let reported =
+                BackupReport { kind, on_shelf: on_destination, destination: at(location), ..BackupReport::default() };
             let status = BackupStatus { destination: at(cluster), ..BackupStatus::default() };
-            assert_eq!(Scope::of(&told, &status), expected, "{cluster} {location}");
+            assert_eq!(Scope::of(&reported, &status), expected, "{cluster} {location}");
         }
     }
 }

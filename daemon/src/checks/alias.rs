@@ -1,6 +1,6 @@
 //! Alias checks copy the health of another service.
 
-use super::probe::Found;
+use super::probe::CheckResult;
 use konsul_state::{Check, CheckStatus, HostRows};
 
 /// Returns the name of a service, under which its changes are reported, or `None` if the host has no such service.
@@ -12,14 +12,14 @@ pub(super) fn service_name(host: &HostRows, service_id: &str) -> Option<String> 
 
 /// Returns the worst status among the checks of a service and of its host. The alias check `own` does not count itself. Other alias
 /// checks of the host do not count either: two of them would keep each other critical for ever.
-pub(super) fn found(host: &HostRows, node: &str, service_id: &str, own: &str) -> Found {
+pub(super) fn worst_status(host: &HostRows, node: &str, service_id: &str, own: &str) -> CheckResult {
     let (services, checks) = match (host.services(), host.checks()) {
         (Ok(services), Ok(checks)) => (services, checks),
-        (Err(error), _) | (_, Err(error)) => return Found::critical(format!("read the rows of {node}: {error}")),
+        (Err(error), _) | (_, Err(error)) => return CheckResult::critical(format!("read the rows of {node}: {error}")),
     };
     let is_there = service_id.is_empty() || services.iter().any(|row| row.value.id.eq_ignore_ascii_case(service_id));
     if !is_there {
-        return Found::critical(format!("Service {service_id} could not be found on node {node}"));
+        return CheckResult::critical(format!("Service {service_id} could not be found on node {node}"));
     }
     let counts = |check: &Check<'_>| match check.service_id {
         "" => check.kind != "alias",
@@ -27,10 +27,11 @@ pub(super) fn found(host: &HostRows, node: &str, service_id: &str, own: &str) ->
     };
     let counted = checks.iter().map(|row| &row.value).filter(|check| counts(check) && check.id != own);
     match counted.max_by_key(|check| check.status) {
-        None => Found::passing("No checks found."),
-        Some(worst) if worst.status == CheckStatus::Passing => Found::passing("All checks passing."),
-        Some(worst) => {
-            Found { status: worst.status, output: format!("Aliased check {:?} failing: {}", worst.name, worst.output) }
-        }
+        None => CheckResult::passing("No checks found."),
+        Some(worst) if worst.status == CheckStatus::Passing => CheckResult::passing("All checks passing."),
+        Some(worst) => CheckResult {
+            status: worst.status,
+            output: format!("Aliased check {:?} failing: {}", worst.name, worst.output),
+        },
     }
 }

@@ -12,7 +12,11 @@ pub trait Catalog: Send + Sync {
     fn host<'c>(&'c self, name: &'c str) -> BoxFuture<'c, Result<HostRows, CatalogError>>;
 
     /// Returns a host with some of its services and checks. The cost does not depend on the others.
-    fn part<'c>(&'c self, name: &'c str, part: &'c Part) -> BoxFuture<'c, Result<HostRows, CatalogError>>;
+    fn selected_rows<'c>(
+        &'c self,
+        name: &'c str,
+        part: &'c RowSelection,
+    ) -> BoxFuture<'c, Result<HostRows, CatalogError>>;
 
     /// Returns whether the rows of other hosts can be read.
     fn has_all_hosts(&self) -> bool {
@@ -20,13 +24,13 @@ pub trait Catalog: Send + Sync {
     }
 
     /// Writes a change. Returns when it is committed and this node can read it.
-    fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<Written, CatalogError>>;
+    fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<WriteOutcome, CatalogError>>;
 
     /// Subscribes to changes of a host with its services and checks. The caller reads the catalog after this call, so that it misses none.
     fn changes(&self, host: &str) -> Box<dyn Changes>;
 
     /// Subscribes to changes of the checks of a service and of its host, or of the host alone if `service` is `None`.
-    fn changes_of(&self, host: &str, service: Option<&str>) -> Box<dyn Changes>;
+    fn health_changes(&self, host: &str, service: Option<&str>) -> Box<dyn Changes>;
 }
 
 /// Returns the hash by which nodes recognize the encoded rows of a host.
@@ -37,27 +41,27 @@ pub fn rows_hash(encoded: &[u8]) -> [u8; 16] {
 
 /// Selects some services of a host with their checks, and some single checks.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Part {
+pub struct RowSelection {
     /// Ids of services. An empty id stands for the checks of the host itself.
     pub services: Vec<String>,
     /// Ids of single checks.
     pub checks: Vec<String>,
 }
 
-impl Part {
+impl RowSelection {
     /// Selects one service with its checks.
-    pub fn service(id: &str) -> Part {
-        Part { services: vec![id.to_owned()], checks: Vec::new() }
+    pub fn service(id: &str) -> RowSelection {
+        RowSelection { services: vec![id.to_owned()], checks: Vec::new() }
     }
 
     /// Selects one service with its checks, and the checks of its host.
-    pub fn health(service_id: &str) -> Part {
-        Part { services: vec![String::new(), service_id.to_owned()], checks: Vec::new() }
+    pub fn health(service_id: &str) -> RowSelection {
+        RowSelection { services: vec![String::new(), service_id.to_owned()], checks: Vec::new() }
     }
 
     /// Selects one check.
-    pub fn check(id: &str) -> Part {
-        Part { services: Vec::new(), checks: vec![id.to_owned()] }
+    pub fn check(id: &str) -> RowSelection {
+        RowSelection { services: Vec::new(), checks: vec![id.to_owned()] }
     }
 
     /// Reads this part of a host.
@@ -86,9 +90,9 @@ pub trait Changes: Send {
 
 /// The outcome of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Written {
+pub struct WriteOutcome {
     /// Whether the changed or removed row existed.
-    pub was_there: bool,
+    pub existed: bool,
     /// Rows that a later write changes have a greater index.
     pub index: Index,
 }
@@ -121,8 +125,8 @@ pub fn subscribe_to_hosts(watches: &Watches) -> Box<dyn Changes> {
     Box::new(watches.subscribe(vec![Topic::prefix(WatchKind::Hosts, b"")]))
 }
 
-/// Subscribes as [`Catalog::changes_of`] describes. A change of a check of the host is reported for each service on it.
-pub fn subscribe_to(watches: &Watches, host: &str, service: Option<&str>) -> Box<dyn Changes> {
+/// Subscribes as [`Catalog::health_changes`] describes. A change of a check of the host is reported for each service on it.
+pub fn subscribe_to_health(watches: &Watches, host: &str, service: Option<&str>) -> Box<dyn Changes> {
     let key = |table, name: &str| Topic::key(table, name.to_ascii_lowercase().as_bytes());
     Box::new(watches.subscribe(match service {
         Some(name) => vec![key(WatchKind::Services, name), key(WatchKind::Checks, name)],

@@ -1,17 +1,17 @@
 //! Runs the checks that the catalog lists for this host, and registers the definitions of files there.
 
 use super::boot::NewBoot;
-use super::catalog::Part;
+use super::catalog::RowSelection;
 use super::check_state::CheckState;
 use super::definition::{Job, Probe};
 use super::files::{Definitions, lower};
 use super::host_meta;
-use super::probe::Found;
+use super::probe::CheckResult;
 use super::registrar::Registrar;
 use super::rows::is_own;
 use super::runner::{self, ProbeResources, Task};
-use super::running_checks::{Running, RunningChecks};
-use super::{ChecksError, HostChecks, LOOK, REQUESTS_MAX, ScriptChecks};
+use super::running_checks::{RunningCheck, RunningChecks};
+use super::{ChecksError, HostChecks, POLL_INTERVAL, REQUESTS_MAX, ScriptChecks};
 use konsul_api::number::to_u64;
 use konsul_state::{Check, HostRows, Row};
 use std::collections::{HashMap, HashSet};
@@ -23,16 +23,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// Minimum pause between two reads of the catalog that changes cause.
-const PAUSE: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const READ_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const READ_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Reads that changes cause take at most 1/20 of the time, because each reads everything on this host.
-const SHARE: u32 = 20;
+const PAUSE_FACTOR: u32 = 20;
 /// Pause before definitions that could not be written are tried again.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct CheckScheduler {
     agent: HostChecks,
-    means: ProbeResources,
+    resources: ProbeResources,
     running: RunningChecks,
     tasks: TaskTracker,
     /// `None`: the files have not been read yet.
@@ -45,28 +45,28 @@ pub(super) struct CheckScheduler {
     /// The checks with a status from an earlier boot that have not started yet; `None`: the catalog has not been read yet.
     outdated: Option<HashSet<String>>,
     /// The error of the last attempt. A repeated error is not logged again.
-    reported: Option<String>,
+    last_error: Option<String>,
 }
 
 /// A request to read the catalog now. It is answered when the checks run accordingly.
 pub(super) struct Refresh {
     /// The services and checks that changed; `None`: any.
-    pub(super) part: Option<Part>,
+    pub(super) part: Option<RowSelection>,
     pub(super) done: oneshot::Sender<()>,
 }
 
 impl CheckScheduler {
     pub(super) fn new(
         agent: HostChecks,
-        means: ProbeResources,
+        resources: ProbeResources,
         definitions: watch::Receiver<Option<Arc<Definitions>>>,
         boot: Option<NewBoot>,
     ) -> CheckScheduler {
-        let registrar = Registrar::new(means.home.clone());
+        let registrar = Registrar::new(resources.home.clone());
         let (running, tasks) = (RunningChecks::default(), TaskTracker::new());
         CheckScheduler {
             agent,
-            means,
+            resources,
             running,
             tasks,
             definitions,
@@ -74,34 +74,35 @@ impl CheckScheduler {
             has_started: false,
             outdated: boot.as_ref().is_none_or(|boot| !boot.is_reboot).then(HashSet::new),
             boot,
-            reported: None,
+            last_error: None,
         }
     }
 
     /// Runs until `stop`, and then stops every check and waits for its task.
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<Refresh>, stop: CancellationToken) {
-        let mut changes = self.means.home.catalog.changes(&self.means.home.node);
+        let mut changes = self.resources.home.catalog.changes(&self.resources.home.node);
         // The time of the next read, and the earliest time of a read that a change causes.
         let (mut next, mut earliest) = (Instant::now(), Instant::now());
         while !stop.is_cancelled() {
             if next <= Instant::now() {
                 let begun = Instant::now();
-                next = begun + self.look().await;
-                earliest = Instant::now() + (begun.elapsed() * SHARE).clamp(PAUSE, PAUSE_MAX);
+                next = begun + self.poll().await;
+                earliest =
+                    Instant::now() + (begun.elapsed() * PAUSE_FACTOR).clamp(READ_INTERVAL_MIN, READ_INTERVAL_MAX);
             }
             // Requests of clients are served first, even if the next read is already due.
             for _ in 0..REQUESTS_MAX {
                 let Ok(request) = requests.try_recv() else { break };
-                self.answer(request).await;
+                self.handle_refresh(request).await;
             }
             tokio::select! {
                 () = stop.cancelled() => break,
-                Some(request) = requests.recv() => self.answer(request).await,
+                Some(request) = requests.recv() => self.handle_refresh(request).await,
                 changed = self.definitions.changed() => {
                     if changed.is_err() {
                         break;
                     }
-                    self.registrar.begin_anew();
+                    self.registrar.reset();
                     self.stop_checks(None, |_, running| running.is_refused);
                     next = Instant::now();
                 }
@@ -115,11 +116,11 @@ impl CheckScheduler {
         self.tasks.wait().await;
     }
 
-    async fn answer(&mut self, Refresh { part, done }: Refresh) {
+    async fn handle_refresh(&mut self, Refresh { part, done }: Refresh) {
         // After a reboot, the first read has to find all checks.
         match part.as_ref().filter(|_| self.outdated.is_some()) {
             Some(part) => {
-                let looked = match self.means.home.catalog.part(&self.means.home.node, part).await {
+                let looked = match self.resources.home.catalog.selected_rows(&self.resources.home.node, part).await {
                     Ok(host) => self.run_checks(&host, Some(part)),
                     Err(error) => Err(error.into()),
                 };
@@ -127,57 +128,57 @@ impl CheckScheduler {
                     tracing::debug!(%error, "the checks of a service could not be read; the node tries again");
                 }
             }
-            None => drop(self.look().await),
+            None => drop(self.poll().await),
         }
         // A caller that gave up needs no response.
         done.send(()).unwrap_or(());
     }
 
     /// Reads the catalog and acts on it. Returns the time until the next read.
-    async fn look(&mut self) -> Duration {
-        let settled = self.settle().await;
+    async fn poll(&mut self) -> Duration {
+        let settled = self.reconcile().await;
         let failed = settled.as_ref().err().map(ToString::to_string);
-        if let Some(error) = failed.as_ref().filter(|_| failed != self.reported) {
+        if let Some(error) = failed.as_ref().filter(|_| failed != self.last_error) {
             tracing::warn!(error, "the services and checks of this host are not all in the catalog yet; trying again");
         }
-        self.reported = failed;
+        self.last_error = failed;
         self.store_boot().await;
-        settled.unwrap_or(RETRY).min(if self.boot.is_some() { RETRY } else { LOOK })
+        settled.unwrap_or(RETRY_DELAY).min(if self.boot.is_some() { RETRY_DELAY } else { POLL_INTERVAL })
     }
 
     /// Stores the id of this boot when all outdated statuses are replaced. Until then, a restart has to replace them again.
     async fn store_boot(&mut self) {
         let is_complete = |_: &mut NewBoot| {
             self.outdated.as_ref().is_some_and(HashSet::is_empty)
-                && !self.agent.all_live().values().any(|live| live.is_outdated())
+                && !self.agent.check_states().values().any(|live| live.is_outdated())
         };
         if let Some(boot) = self.boot.take_if(is_complete) {
             boot.store().await;
         }
     }
 
-    async fn settle(&mut self) -> Result<Duration, ChecksError> {
+    async fn reconcile(&mut self) -> Result<Duration, ChecksError> {
         let host = self.agent.host().await?;
         self.run_checks(&host, None)?;
-        host_meta::write(&self.means.home, &self.agent.shared.config.host_meta, &host).await?;
+        host_meta::write(&self.resources.home, &self.agent.shared.config.host_meta, &host).await?;
         // `borrow` does not mark the value as seen, so that `run` still notices that the files were read again.
-        let Some(definitions) = self.definitions.borrow().clone() else { return Ok(LOOK) };
+        let Some(definitions) = self.definitions.borrow().clone() else { return Ok(POLL_INTERVAL) };
         self.has_started = true;
         let writes = self.registrar.write(&host, &definitions).await?;
         // The written definitions have checks to start, and there may be more definitions to write.
-        Ok(if writes > 0 { Duration::ZERO } else { LOOK })
+        Ok(if writes > 0 { Duration::ZERO } else { POLL_INTERVAL })
     }
 
     /// Stops the checks of this part for which `is_over` returns true. `None` stands for all checks.
-    fn stop_checks(&mut self, part: Option<&Part>, is_over: impl Fn(&str, &Running) -> bool) {
+    fn stop_checks(&mut self, part: Option<&RowSelection>, is_over: impl Fn(&str, &RunningCheck) -> bool) {
         for (id, running) in self.running.remove_if(part, is_over) {
             running.stop.cancel();
-            self.agent.all_live().remove(&id);
+            self.agent.check_states().remove(&id);
         }
     }
 
     /// Starts and stops checks until exactly those of the catalog run. With `part`, `host` contains only that part.
-    fn run_checks(&mut self, host: &HostRows, part: Option<&Part>) -> Result<(), ChecksError> {
+    fn run_checks(&mut self, host: &HostRows, part: Option<&RowSelection>) -> Result<(), ChecksError> {
         let rows = host.checks()?;
         let own: HashMap<String, &Row<Check<'_>>> = rows
             .iter()
@@ -189,19 +190,19 @@ impl CheckScheduler {
         }
         let agent = self.agent.clone();
         self.stop_checks(part, |id, running| {
-            let is_over = !own.get(id).is_some_and(|row| running.is(&row.value));
+            let is_over = !own.get(id).is_some_and(|row| running.matches(&row.value));
             if is_over {
                 agent.shared.deadlines.forget(id);
             }
             is_over
         });
         for (id, row) in own {
-            match self.agent.live(&id) {
+            match self.agent.check_state(&id) {
                 Some(live) => live.adopt(row),
                 None => self.start(id, row),
             }
         }
-        self.means.metrics.checks.set(to_u64(self.running.count()));
+        self.resources.metrics.checks.set(to_u64(self.running.count()));
         Ok(())
     }
 
@@ -210,37 +211,37 @@ impl CheckScheduler {
         let allowed = match Job::decode(job) {
             // Whether a file allows this program is unknown until the files have been read.
             Some(Job { probe: Probe::Script { .. }, .. }) if self.definitions.borrow().is_none() => return,
-            Some(job) => self.refusal(&job).map_or(Ok(job), Err),
+            Some(job) => self.script_refusal(&job).map_or(Ok(job), Err),
             None => Err("this version does not support this type of check; upgrade konsuld on this host".to_owned()),
         };
         let (is_new, is_refused) = (self.has_started, allowed.is_err());
         let ends = match &allowed {
-            Ok(Job { probe: Probe::Ttl(ttl), .. }) => self.agent.ttl_end(&id, *ttl, is_new),
+            Ok(Job { probe: Probe::Ttl(ttl), .. }) => self.agent.ttl_deadline(&id, *ttl, is_new),
             Ok(_) | Err(_) => Instant::now(),
         };
         let (live, stop) = (Arc::new(CheckState::new(row, ends)), CancellationToken::new());
-        let (means, to) = (self.means.clone(), Arc::clone(&live));
+        let (resources, to) = (self.resources.clone(), Arc::clone(&live));
         if self.outdated.as_mut().is_some_and(|outdated| outdated.remove(&id)) {
-            let reset = Arc::clone(&live).reset(means.home.clone());
+            let reset = Arc::clone(&live).reset(resources.home.clone());
             drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(reset)));
         }
         let carried_out = match allowed {
-            Ok(job) => runner::carry_out(Task { means, live: to, job }),
+            Ok(job) => runner::run_check(Task { resources, state: to, job }),
             // A check that cannot be run must not pass.
             Err(why) => {
                 tracing::warn!(check = live.id(), why, "a check is not executed");
-                runner::keep(means.home, to, Found::critical(why))
+                runner::report_fixed(resources.home, to, CheckResult::critical(why))
             }
         };
         drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(carried_out)));
-        let running = Running { job: job.to_owned(), service_id: service_id.to_owned(), stop, is_refused };
+        let running = RunningCheck { job: job.to_owned(), service_id: service_id.to_owned(), stop, is_refused };
         self.running.insert(id.clone(), running);
-        self.agent.all_live().insert(id, live);
+        self.agent.check_states().insert(id, live);
     }
 
     /// Returns the reason why this host does not run a program. It is checked here as well, because other hosts can write to the
     /// catalog.
-    fn refusal(&self, job: &Job) -> Option<String> {
+    fn script_refusal(&self, job: &Job) -> Option<String> {
         let Probe::Script { args } = &job.probe else { return None };
         let is_allowed = match self.agent.shared.config.scripts {
             ScriptChecks::Off => false,
@@ -249,6 +250,6 @@ impl CheckScheduler {
             }
             ScriptChecks::All => true,
         };
-        (!is_allowed).then(|| ChecksError::Scripts.to_string())
+        (!is_allowed).then(|| ChecksError::ScriptsDisabled.to_string())
     }
 }

@@ -3,8 +3,8 @@
 //! A new status is written at once, because clients act on it. New output with the same status waits for some minutes: it changes
 //! with each probe, and each write is an entry in the log of the cluster.
 
-use super::catalog::{Catalog, CatalogError, Written};
-use super::probe::Found;
+use super::catalog::{Catalog, CatalogError, WriteOutcome};
+use super::probe::CheckResult;
 use konsul_api::sync::lock;
 use konsul_state::{CatalogWrite, Check, CheckReport, Row};
 use rand::RngExt as _;
@@ -15,18 +15,18 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// Minimum delay before new output is written. A random delay is added, so that many checks do not write at the same time.
-const OUTPUT_PAUSE: Duration = Duration::from_secs(300);
+const OUTPUT_SYNC_DELAY: Duration = Duration::from_secs(300);
 /// Pause before a failed write is tried again.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Longer than any check waits.
-const NEVER: Duration = Duration::from_secs(365 * 24 * 3600);
+const IDLE_WAIT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The output of a check between a reboot and its first result.
-pub(crate) const REBOOTED: &str = "no result since the host has rebooted";
+pub(crate) const REBOOT_OUTPUT: &str = "no result since the host has rebooted";
 
 /// The catalog, and the name of this host in it.
 #[derive(Clone)]
-pub(super) struct Home {
+pub(super) struct HostCatalog {
     pub(super) catalog: Arc<dyn Catalog>,
     pub(super) node: Arc<str>,
 }
@@ -34,11 +34,11 @@ pub(super) struct Home {
 /// A check that this host runs.
 pub(super) struct CheckState {
     id: String,
-    newest: Mutex<Found>,
+    newest: Mutex<CheckResult>,
     /// Locked during a write to the catalog, so that results are written in their order.
-    written: tokio::sync::Mutex<InCatalog>,
+    written: tokio::sync::Mutex<StoredResult>,
     /// The deadline of a TTL check. A report of a client moves it.
-    end: Mutex<Instant>,
+    deadline: Mutex<Instant>,
     /// Wakes the task of the check after a client has reported or written a result.
     changed: Notify,
     /// Whether the catalog may have a status from before a reboot. A server cannot rely on its own rows for that, because they may be behind.
@@ -46,27 +46,27 @@ pub(super) struct CheckState {
 }
 
 /// The result that the catalog has.
-struct InCatalog {
-    found: Found,
+struct StoredResult {
+    result: CheckResult,
     /// The modify index of that row.
     index: u64,
     /// When the newest result has to be written; `None`: the catalog has it.
     due: Option<Instant>,
 }
 
-fn found_in(row: &Row<Check<'_>>) -> Found {
-    Found { status: row.value.status, output: row.value.output.to_owned() }
+fn result_in(row: &Row<Check<'_>>) -> CheckResult {
+    CheckResult { status: row.value.status, output: row.value.output.to_owned() }
 }
 
 impl CheckState {
     /// Starts with the result in the catalog. `end`: the deadline of a TTL check.
     pub(super) fn new(row: &Row<Check<'_>>, end: Instant) -> CheckState {
-        let written = InCatalog { found: found_in(row), index: row.modify_index.get(), due: None };
+        let written = StoredResult { result: result_in(row), index: row.modify_index.get(), due: None };
         CheckState {
             id: row.value.id.to_owned(),
-            newest: Mutex::new(written.found.clone()),
+            newest: Mutex::new(written.result.clone()),
             written: tokio::sync::Mutex::new(written),
-            end: Mutex::new(end),
+            deadline: Mutex::new(end),
             changed: Notify::new(),
             is_outdated: AtomicBool::new(false),
         }
@@ -76,7 +76,7 @@ impl CheckState {
         &self.id
     }
 
-    pub(super) fn newest(&self) -> Found {
+    pub(super) fn newest(&self) -> CheckResult {
         lock(&self.newest).clone()
     }
 
@@ -85,8 +85,8 @@ impl CheckState {
     }
 
     /// Makes the check critical until its first result. The returned future writes this independently of the first probe, which may hang.
-    pub(super) fn reset(self: Arc<Self>, home: Home) -> impl Future<Output = ()> {
-        *lock(&self.newest) = Found::critical(REBOOTED.to_owned());
+    pub(super) fn reset(self: Arc<Self>, home: HostCatalog) -> impl Future<Output = ()> {
+        *lock(&self.newest) = CheckResult::critical(REBOOT_OUTPUT.to_owned());
         self.is_outdated.store(true, Ordering::Relaxed);
         async move {
             loop {
@@ -97,7 +97,7 @@ impl CheckState {
                 let Err(error) = self.write(&home, &mut written, self.newest()).await else { return };
                 drop(written);
                 tracing::debug!(check = self.id, %error, "a check was not reset after the reboot; the node tries again");
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -110,23 +110,23 @@ impl CheckState {
             return;
         }
         written.index = row.modify_index.get();
-        let found = found_in(row);
-        if found != written.found {
-            lock(&self.newest).clone_from(&found);
-            *written = InCatalog { found, index: row.modify_index.get(), due: None };
+        let result = result_in(row);
+        if result != written.result {
+            lock(&self.newest).clone_from(&result);
+            *written = StoredResult { result, index: row.modify_index.get(), due: None };
             self.changed.notify_one();
         }
     }
 
     /// Starts the TTL again after a report of a client.
-    pub(super) fn extend(&self, ttl: Duration) {
-        *lock(&self.end) = Instant::now() + ttl;
+    pub(super) fn renew_ttl(&self, ttl: Duration) {
+        *lock(&self.deadline) = Instant::now() + ttl;
         self.changed.notify_one();
     }
 
     /// Returns the deadline of a TTL check.
-    pub(super) fn end(&self) -> Instant {
-        *lock(&self.end)
+    pub(super) fn deadline(&self) -> Instant {
+        *lock(&self.deadline)
     }
 
     /// Returns when a client has reported or written a result since the previous call returned. Only the task of the check may call this.
@@ -135,40 +135,47 @@ impl CheckState {
     }
 
     /// Records a new result. Returns when the catalog has its status.
-    pub(super) async fn report(&self, home: &Home, found: Found) -> Result<(), CatalogError> {
+    pub(super) async fn report(&self, home: &HostCatalog, found: CheckResult) -> Result<(), CatalogError> {
         let mut written = self.written.lock().await;
         lock(&self.newest).clone_from(&found);
         // The first output is written at once as well, because it explains why a new check fails.
-        let is_first = ["", REBOOTED].contains(&written.found.output.as_str()) && found.output != written.found.output;
-        if found.status != written.found.status || is_first || self.is_outdated() {
+        let is_first =
+            ["", REBOOT_OUTPUT].contains(&written.result.output.as_str()) && found.output != written.result.output;
+        if found.status != written.result.status || is_first || self.is_outdated() {
             // On the heap, because thousands of checks only wait.
             return Box::pin(self.write(home, &mut written, found)).await;
         }
-        if found.output == written.found.output {
+        if found.output == written.result.output {
             written.due = None;
         } else if written.due.is_none() {
-            let more = rand::rng().random_range(Duration::ZERO..=OUTPUT_PAUSE / 2);
-            written.due = Some(Instant::now() + OUTPUT_PAUSE + more);
+            let more = rand::rng().random_range(Duration::ZERO..=OUTPUT_SYNC_DELAY / 2);
+            written.due = Some(Instant::now() + OUTPUT_SYNC_DELAY + more);
         }
         Ok(())
     }
 
-    async fn write(&self, home: &Home, written: &mut InCatalog, found: Found) -> Result<(), CatalogError> {
+    async fn write(
+        &self,
+        home: &HostCatalog,
+        written: &mut StoredResult,
+        result: CheckResult,
+    ) -> Result<(), CatalogError> {
         // Set until the write succeeds: if the caller gives up, the task of the check writes the result later.
-        written.due = Some(Instant::now() + RETRY);
-        let report = CheckReport { node: &home.node, check_id: &self.id, status: found.status, output: &found.output };
-        let Written { index, .. } = home.catalog.write(&CatalogWrite::Report(report)).await?;
-        if found.status != written.found.status {
-            let (before, now) = (written.found.status.word(), found.status.word());
-            tracing::info!(check = self.id, before, now, output = found.output, "the status of a check changed");
+        written.due = Some(Instant::now() + RETRY_DELAY);
+        let report =
+            CheckReport { node: &home.node, check_id: &self.id, status: result.status, output: &result.output };
+        let WriteOutcome { index, .. } = home.catalog.write(&CatalogWrite::Report(report)).await?;
+        if result.status != written.result.status {
+            let (before, now) = (written.result.status.word(), result.status.word());
+            tracing::info!(check = self.id, before, now, output = result.output, "the status of a check changed");
         }
-        *written = InCatalog { found, index: index.get(), due: None };
+        *written = StoredResult { result, index: index.get(), due: None };
         self.is_outdated.store(false, Ordering::Relaxed);
         Ok(())
     }
 
     /// Waits until `end`. Meanwhile it writes results when they are due.
-    pub(super) async fn wait_until(&self, home: &Home, end: Instant) {
+    pub(super) async fn wait_until(&self, home: &HostCatalog, end: Instant) {
         loop {
             let due = self.written.lock().await.due;
             sleep_until(due.map_or(end, |due| due.min(end))).await;
@@ -192,9 +199,9 @@ impl CheckState {
     }
 
     /// Writes results when they are due, and never returns.
-    pub(super) async fn keep_written(&self, home: &Home) {
+    pub(super) async fn write_loop(&self, home: &HostCatalog) {
         loop {
-            self.wait_until(home, Instant::now() + NEVER).await;
+            self.wait_until(home, Instant::now() + IDLE_WAIT).await;
         }
     }
 }

@@ -12,17 +12,17 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// Pause between two writes of the file. A crash loses the reports of this time.
-const PAUSE: Duration = Duration::from_secs(1);
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// After a start, clients have this time to repeat reports that failed while the node was off.
-const GRACE: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Deadlines in milliseconds since 1970, by id of the check.
-type Ends = BTreeMap<String, u64>;
+type DeadlineMap = BTreeMap<String, u64>;
 
 pub(super) struct Deadlines {
     /// The file; empty: deadlines are not kept.
     path: PathBuf,
-    ends: Mutex<Ends>,
+    by_check: Mutex<DeadlineMap>,
     changed: Notify,
 }
 
@@ -35,49 +35,49 @@ impl Deadlines {
     pub(super) fn read(path: PathBuf) -> Deadlines {
         let ends = match std::fs::read(&path) {
             Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Ends::new()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DeadlineMap::new()),
             Err(error) => Err(error),
         };
         let ends = ends.unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), %error, "cannot read when TTL checks expire; each TTL starts again");
-            Ends::new()
+            DeadlineMap::new()
         });
-        Deadlines { path, ends: Mutex::new(ends), changed: Notify::new() }
+        Deadlines { path, by_check: Mutex::new(ends), changed: Notify::new() }
     }
 
-    fn ends(&self) -> MutexGuard<'_, Ends> {
-        lock(&self.ends)
+    fn by_check(&self) -> MutexGuard<'_, DeadlineMap> {
+        lock(&self.by_check)
     }
 
     /// Returns the deadline of a check that existed before the start. A clock that was set back does not prolong it.
-    pub(super) fn end(&self, id: &str, ttl: Duration) -> Instant {
-        let known = self.ends().get(id).copied();
+    pub(super) fn deadline(&self, id: &str, ttl: Duration) -> Instant {
+        let known = self.by_check().get(id).copied();
         let Some(end) = known else {
             self.extend(id, ttl);
             return Instant::now() + ttl;
         };
-        Instant::now() + Duration::from_millis(end).saturating_sub(now()).max(GRACE).min(ttl)
+        Instant::now() + Duration::from_millis(end).saturating_sub(now()).max(GRACE_PERIOD).min(ttl)
     }
 
     /// Starts the TTL again, because a client has reported or the check is new.
     pub(super) fn extend(&self, id: &str, ttl: Duration) {
         let end = millis(now() + ttl);
-        self.ends().insert(id.to_owned(), end);
+        self.by_check().insert(id.to_owned(), end);
         self.changed.notify_one();
     }
 
     pub(super) fn forget(&self, id: &str) {
-        if self.ends().remove(id).is_some() {
+        if self.by_check().remove(id).is_some() {
             self.changed.notify_one();
         }
     }
 
     /// Writes the file after each change, until this future is dropped.
-    pub(super) async fn keep_written(&self) {
+    pub(super) async fn write_loop(&self) {
         loop {
             self.changed.notified().await;
             self.write().await;
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(WRITE_INTERVAL).await;
         }
     }
 
@@ -85,7 +85,7 @@ impl Deadlines {
         if self.path.as_os_str().is_empty() {
             return;
         }
-        let text = serde_json::to_vec(&*self.ends()).unwrap_or_default();
+        let text = serde_json::to_vec(&*self.by_check()).unwrap_or_default();
         let path = self.path.clone();
         let written = tokio::task::spawn_blocking(move || replace(&path, &text)).await;
         if let Ok(Err(error)) = written {

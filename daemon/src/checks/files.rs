@@ -18,7 +18,7 @@ pub struct Definitions {
     pub(super) services: BTreeMap<String, ServiceDefinition>,
     /// Checks that do not belong to a service of a file, by id.
     pub(super) checks: BTreeMap<String, CheckDefinition>,
-    pub mistakes: Vec<Mistake>,
+    pub errors: Vec<DefinitionError>,
     /// Services and checks by type and id, and the programs that checks run. Each file is compared with the files before it.
     ids: HashSet<String>,
     scripts: HashSet<Vec<String>>,
@@ -27,7 +27,7 @@ pub struct Definitions {
 /// A mistake in a file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}:{line}: {why}", .path.display())]
-pub struct Mistake {
+pub struct DefinitionError {
     pub path: PathBuf,
     /// The line, counted from 1.
     pub line: usize,
@@ -39,10 +39,10 @@ pub struct Mistake {
 const UNREADABLE_FILE: &str = "read the file";
 const UNREADABLE_DIRECTORY: &str = "read the directory";
 
-impl Mistake {
+impl DefinitionError {
     /// Describes the mistake for clients of the cluster. The reason is left out if it may quote the file, which may contain secrets.
     pub(super) fn without_content(&self) -> String {
-        let Mistake { path, line, why } = self;
+        let DefinitionError { path, line, why } = self;
         if why.starts_with(UNREADABLE_FILE) || why.starts_with(UNREADABLE_DIRECTORY) {
             format!("{}: cannot {why}", path.display())
         } else {
@@ -59,7 +59,7 @@ impl Definitions {
         match files(dir) {
             Ok(files) => files.iter().for_each(|path| definitions.add_file(path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => definitions.mistake(dir, 1, format!("{UNREADABLE_DIRECTORY}: {error}")),
+            Err(error) => definitions.add_error(dir, 1, format!("{UNREADABLE_DIRECTORY}: {error}")),
         }
         definitions
     }
@@ -74,7 +74,7 @@ impl Definitions {
             Ok(()) => Definitions::read(dir),
             Err(error) => {
                 let mut nothing = Definitions::default();
-                nothing.mistake(dir, 1, format!("{UNREADABLE_DIRECTORY} as user {}: {error}", owner.uid()));
+                nothing.add_error(dir, 1, format!("{UNREADABLE_DIRECTORY} as user {}: {error}", owner.uid()));
                 nothing
             }
         };
@@ -86,23 +86,23 @@ impl Definitions {
         !self.scripts.is_empty()
     }
 
-    fn mistake(&mut self, path: &Path, line: usize, why: String) {
-        self.mistakes.push(Mistake { path: path.to_owned(), line, why });
+    fn add_error(&mut self, path: &Path, line: usize, why: String) {
+        self.errors.push(DefinitionError { path: path.to_owned(), line, why });
     }
 
     fn add_file(&mut self, path: &Path) {
         let Some(extension) = path.extension().and_then(|extension| extension.to_str()) else { return };
         // Opening it would wait for a writer.
         if path.metadata().is_ok_and(|file| file.file_type().is_fifo()) {
-            return self.mistake(path, 1, format!("{UNREADABLE_FILE}: it is a named pipe"));
+            return self.add_error(path, 1, format!("{UNREADABLE_FILE}: it is a named pipe"));
         }
         let text = match text_file::read(path) {
             Ok(text) => text,
-            Err(error) => return self.mistake(path, 1, format!("{UNREADABLE_FILE}: {error}")),
+            Err(error) => return self.add_error(path, 1, format!("{UNREADABLE_FILE}: {error}")),
         };
         match Document::parse(extension, &text) {
             None => {}
-            Some(Err(error)) => self.mistake(path, error.line, error.why),
+            Some(Err(error)) => self.add_error(path, error.line, error.why),
             Some(Ok(document)) => self.add(path, document),
         }
     }
@@ -113,13 +113,13 @@ impl Definitions {
         let checks = document.checks.iter().map(|check| format!("check {}", lower(&check.id)));
         let mut own = HashSet::new();
         for id in services.chain(checks) {
-            if OF_CLUSTER.contains(&id.as_str()) {
+            if RESERVED_IDS.contains(&id.as_str()) {
                 let why = format!("the id {id} is reserved for this host as a member of the cluster; use another `id`");
-                return self.mistake(path, 1, why);
+                return self.add_error(path, 1, why);
             }
             if self.ids.contains(&id) || own.contains(&id) {
                 let why = format!("the id of the {id} is defined twice; change one of them");
-                return self.mistake(path, 1, why);
+                return self.add_error(path, 1, why);
             }
             own.insert(id);
         }
@@ -151,7 +151,7 @@ fn switch_thread_to(uid: u32, gid: u32) -> io::Result<()> {
 }
 
 /// The rows that the leader registers for each member. Files cannot define them.
-const OF_CLUSTER: [&str; 2] = ["service consul", "check serfhealth"];
+const RESERVED_IDS: [&str; 2] = ["service consul", "check serfhealth"];
 
 /// Returns an id in lower case. Ids that differ only in case are equal.
 pub(super) fn lower(id: &str) -> String {
@@ -198,7 +198,7 @@ mod tests {
         }
         let definitions = Definitions::read(dir.path());
         assert_eq!(definitions.services.keys().collect::<Vec<_>>(), ["a", "b"]);
-        let mistakes: Vec<String> = definitions.mistakes.iter().map(ToString::to_string).collect();
+        let mistakes: Vec<String> = definitions.errors.iter().map(ToString::to_string).collect();
         let place = dir.path().display();
         let expected = [
             format!("{place}/c.hcl:3: unknown field `prot`"),
@@ -227,7 +227,7 @@ mod tests {
         if rustix::process::geteuid().is_root() {
             chown(data_dir.path(), Some(65_534), Some(65_534)).unwrap();
         }
-        let mistakes = Definitions::read_as_node(dir.path(), data_dir.path()).mistakes;
+        let mistakes = Definitions::read_as_node(dir.path(), data_dir.path()).errors;
         let shown = mistakes[0].without_content();
         assert!(shown.contains("cannot read the") && shown.contains("Permission denied"), "{shown}");
     }

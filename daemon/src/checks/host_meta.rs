@@ -1,20 +1,20 @@
 //! Writes the metadata of this host from its configuration to the catalog. Metadata that clients registered is kept.
 
 use super::ChecksError;
-use super::check_state::Home;
+use super::check_state::HostCatalog;
 use konsul_state::{CatalogWrite, HostRows, Node, Registration};
 
 /// Writes the metadata that is missing in the catalog. Does nothing before the leader has registered this host.
-pub(super) async fn write(home: &Home, wanted: &[(String, String)], host: &HostRows) -> Result<(), ChecksError> {
+pub(super) async fn write(home: &HostCatalog, wanted: &[(String, String)], host: &HostRows) -> Result<(), ChecksError> {
     let Some(known) = host.node()? else { return Ok(()) };
-    if let Some(node) = completed(&known.value, wanted) {
+    if let Some(node) = with_meta(&known.value, wanted) {
         home.catalog.write(&CatalogWrite::Register(Registration { node, ..Registration::default() })).await?;
     }
     Ok(())
 }
 
 /// Returns the host with this metadata added, or `None` if the host already has it.
-fn completed<'v>(known: &Node<'v>, wanted: &'v [(String, String)]) -> Option<Node<'v>> {
+fn with_meta<'v>(known: &Node<'v>, wanted: &'v [(String, String)]) -> Option<Node<'v>> {
     let mut meta = known.meta.clone().unwrap_or_default();
     for (name, value) in wanted {
         meta.retain(|(known, _)| *known != name.as_str());
@@ -35,10 +35,10 @@ mod tests {
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let wanted = [pair("rack", "r2"), pair("zone", "z")];
         let expected = Some(vec![("a", "1"), ("rack", "r2"), ("zone", "z")]);
-        let found = completed(&known, &wanted).unwrap();
+        let found = with_meta(&known, &wanted).unwrap();
         assert_eq!((found.name, &found.meta), ("n1", &expected));
-        assert_eq!(completed(&found, &wanted), None);
-        assert_eq!(completed(&known, &[]), None);
-        assert_eq!(completed(&Node::default(), &[]), None);
+        assert_eq!(with_meta(&found, &wanted), None);
+        assert_eq!(with_meta(&known, &[]), None);
+        assert_eq!(with_meta(&Node::default(), &[]), None);
     }
 }

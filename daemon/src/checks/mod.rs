@@ -22,15 +22,16 @@ mod running_checks;
 mod target;
 
 pub use catalog::{
-    Catalog, CatalogError, Changes, Part, Written, rows_hash, subscribe, subscribe_to, subscribe_to_hosts,
+    Catalog, CatalogError, Changes, RowSelection, WriteOutcome, rows_hash, subscribe, subscribe_to_health,
+    subscribe_to_hosts,
 };
 pub use definition::{
-    CheckDefinition, HttpProbe, Job, Probe, ServiceDefinition, TaggedAddress, Thresholds, Tls, Weights, Wrong,
+    CheckDefinition, HttpProbe, Job, JsonError, Probe, ServiceDefinition, TaggedAddress, Thresholds, Tls, Weights,
 };
 pub(crate) use definition::{Document, status_word};
-pub use files::{Definitions, Mistake};
-pub(crate) use probe::may_be_of_check;
-pub use probe::{Found, Units};
+pub use files::{DefinitionError, Definitions};
+pub(crate) use probe::may_descend_from_check;
+pub use probe::{CheckResult, Units};
 pub(crate) use rows::{is_maintenance, is_own};
 
 use crate::metrics::AgentMetrics;
@@ -38,8 +39,8 @@ use crate::shutdown::ReloadRequests;
 use crate::tls::CheckTls;
 use boot::NewBoot;
 use check_scheduler::{CheckScheduler, Refresh};
-pub(crate) use check_state::REBOOTED;
-use check_state::{CheckState, Home};
+pub(crate) use check_state::REBOOT_OUTPUT;
+use check_state::{CheckState, HostCatalog};
 use deadlines::Deadlines;
 use files::lower;
 use konsul_api::number::to_u64;
@@ -47,8 +48,8 @@ use konsul_api::sync::lock;
 use konsul_state::{
     CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, Origin, Registration, Row, Service,
 };
-use probe::limited;
-use rows::{Jobs, Known, NODE_MAINTENANCE, SERVICE_MAINTENANCE, maintenance};
+use probe::truncated;
+use rows::{CatalogChecks, Jobs, NODE_MAINTENANCE, SERVICE_MAINTENANCE, maintenance};
 use runner::ProbeResources;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -97,14 +98,14 @@ pub enum ChecksError {
     #[error("Unknown check ID {id:?}. Ensure that the check ID is passed, not the check name.")]
     NoCheck { id: String },
     #[error("{id:?} is reserved for this node as a member of the cluster; use another ID")]
-    OfCluster { id: String },
+    Reserved { id: String },
     #[error("CheckID {id:?} does not have associated TTL")]
     NoTtl { id: String },
     #[error(
         "Scripts are disabled on this agent; to enable them for files of this host, set agent.script_checks = \"files\", and for \
          clients of the API too, \"all\""
     )]
-    Scripts,
+    ScriptsDisabled,
     #[error("AliasNode {node:?} is another host; on an agent, an alias can only follow the host itself")]
     OtherHost { node: String },
 }
@@ -122,7 +123,7 @@ pub struct CheckedHost {
     /// The name of the host in the catalog.
     pub node: String,
     /// How long a request waits until the host is registered.
-    pub hold: Duration,
+    pub registration_wait: Duration,
     pub reload: ReloadRequests,
     /// The file with the deadlines of TTL checks.
     pub deadlines: PathBuf,
@@ -131,12 +132,12 @@ pub struct CheckedHost {
 }
 
 struct Shared {
-    home: Home,
+    home: HostCatalog,
     config: AgentConfig,
-    hold: Duration,
+    registration_wait: Duration,
     reload: ReloadRequests,
     /// Checks that this host runs, by id.
-    live: Mutex<HashMap<String, Arc<CheckState>>>,
+    states: Mutex<HashMap<String, Arc<CheckState>>>,
     refresh: mpsc::Sender<Refresh>,
     /// `None`: the files have not been read yet.
     definitions: watch::Sender<Option<Arc<Definitions>>>,
@@ -148,12 +149,12 @@ struct Shared {
 /// The background task of an agent.
 pub struct ChecksTask {
     agent: HostChecks,
-    keeper: CheckScheduler,
+    scheduler: CheckScheduler,
     requests: mpsc::Receiver<Refresh>,
 }
 
 /// The maximum time between two reads of the catalog.
-const LOOK: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Capacity of the queue of requests to read the catalog. Further requests wait for a free slot.
 const REQUESTS_MAX: usize = 64;
@@ -161,30 +162,40 @@ const REQUESTS_MAX: usize = 64;
 impl ChecksTask {
     /// Runs the checks of this host until `stop`. The files are read in parallel, because there may be thousands.
     pub async fn run(self, stop: CancellationToken) {
-        let ChecksTask { agent, keeper, requests } = self;
+        let ChecksTask { agent, scheduler, requests } = self;
         let reader = agent.clone();
         let read = tokio::task::spawn_blocking(move || drop(reader.reload()));
-        let kept = stop.run_until_cancelled(agent.shared.deadlines.keep_written());
-        tokio::join!(keeper.run(requests, stop.clone()), kept, async { drop(read.await) });
+        let kept = stop.run_until_cancelled(agent.shared.deadlines.write_loop());
+        tokio::join!(scheduler.run(requests, stop.clone()), kept, async { drop(read.await) });
         agent.shared.deadlines.write().await;
     }
 }
 
 impl HostChecks {
     pub fn new(host: CheckedHost, config: AgentConfig, metrics: AgentMetrics) -> (HostChecks, ChecksTask) {
-        let CheckedHost { catalog, node, hold, reload, deadlines, boot_id } = host;
+        let CheckedHost { catalog, node, registration_wait, reload, deadlines, boot_id } = host;
         let boot = NewBoot::detect(boot_id);
         let has_rebooted = boot.as_ref().is_some_and(|boot| boot.is_reboot);
         let (refresh, requests) = mpsc::channel(REQUESTS_MAX);
         let (definitions, _) = watch::channel(None);
-        let home = Home { catalog, node: node.into() };
-        let means = ProbeResources::new(home.clone(), metrics.clone(), config.tls.clone());
-        let (live, deadlines) = (Mutex::default(), Deadlines::read(deadlines));
-        let shared =
-            Shared { home, config, hold, reload, live, refresh, definitions, deadlines, has_rebooted, metrics };
+        let home = HostCatalog { catalog, node: node.into() };
+        let resources = ProbeResources::new(home.clone(), metrics.clone(), config.tls.clone());
+        let (states, deadlines) = (Mutex::default(), Deadlines::read(deadlines));
+        let shared = Shared {
+            home,
+            config,
+            registration_wait,
+            reload,
+            states,
+            refresh,
+            definitions,
+            deadlines,
+            has_rebooted,
+            metrics,
+        };
         let agent = HostChecks { shared: Arc::new(shared) };
-        let keeper = CheckScheduler::new(agent.clone(), means, agent.shared.definitions.subscribe(), boot);
-        (agent.clone(), ChecksTask { agent, keeper, requests })
+        let scheduler = CheckScheduler::new(agent.clone(), resources, agent.shared.definitions.subscribe(), boot);
+        (agent.clone(), ChecksTask { agent, scheduler, requests })
     }
 
     /// Returns whether this process has started with statuses from an earlier boot of the host.
@@ -193,13 +204,13 @@ impl HostChecks {
     }
 
     /// Reads the definitions in files again, and returns the mistakes in them. The catalog is updated shortly afterwards.
-    pub fn reload(&self) -> Vec<Mistake> {
+    pub fn reload(&self) -> Vec<DefinitionError> {
         let definitions = Definitions::read(&self.shared.config.services_dir);
-        let mistakes = definitions.mistakes.clone();
+        let mistakes = definitions.errors.clone();
         for mistake in &mistakes {
             tracing::error!(%mistake, "a file with definitions is not valid and was ignored");
         }
-        self.shared.metrics.wrong_files.set(to_u64(mistakes.len()));
+        self.shared.metrics.invalid_files.set(to_u64(mistakes.len()));
         self.shared.definitions.send_replace(Some(Arc::new(definitions)));
         mistakes
     }
@@ -209,24 +220,24 @@ impl HostChecks {
         self.shared.reload.request().await
     }
 
-    fn all_live(&self) -> MutexGuard<'_, HashMap<String, Arc<CheckState>>> {
-        lock(&self.shared.live)
+    fn check_states(&self) -> MutexGuard<'_, HashMap<String, Arc<CheckState>>> {
+        lock(&self.shared.states)
     }
 
-    fn live(&self, id: &str) -> Option<Arc<CheckState>> {
-        self.all_live().get(id).cloned()
+    fn check_state(&self, id: &str) -> Option<Arc<CheckState>> {
+        self.check_states().get(id).cloned()
     }
 
     /// Returns the deadline of a TTL check that starts now.
-    fn ttl_end(&self, id: &str, ttl: Duration, is_new: bool) -> Instant {
+    fn ttl_deadline(&self, id: &str, ttl: Duration, is_new: bool) -> Instant {
         if is_new {
             self.shared.deadlines.extend(id, ttl);
         }
-        self.shared.deadlines.end(id, ttl)
+        self.shared.deadlines.deadline(id, ttl)
     }
 
     /// Returns when the checks that the catalog has now are running. `part`: what has changed; `None`: anything.
-    async fn refresh(&self, part: Option<Part>) {
+    async fn refresh(&self, part: Option<RowSelection>) {
         let (done, looked) = oneshot::channel();
         // Both calls fail only if the node is stopping.
         if self.shared.refresh.send(Refresh { part, done }).await.is_ok() {
@@ -240,22 +251,22 @@ impl HostChecks {
     }
 
     /// Returns this host with some of its services and checks.
-    async fn part(&self, part: &Part) -> Result<HostRows, ChecksError> {
-        Ok(self.shared.home.catalog.part(&self.shared.home.node, part).await?)
+    async fn selected_rows(&self, part: &RowSelection) -> Result<HostRows, ChecksError> {
+        Ok(self.shared.home.catalog.selected_rows(&self.shared.home.node, part).await?)
     }
 
     /// Returns everything that is registered with this agent.
-    pub async fn own(&self) -> Result<OwnRows, ChecksError> {
-        self.with_newest(self.host().await?)
+    pub async fn own_rows(&self) -> Result<OwnRows, ChecksError> {
+        self.with_latest_results(self.host().await?)
     }
 
     /// Returns one service of this agent with its checks and those of the host.
     pub async fn own_service(&self, id: &str) -> Result<OwnRows, ChecksError> {
-        self.with_newest(self.part(&Part::health(id)).await?)
+        self.with_latest_results(self.selected_rows(&RowSelection::health(id)).await?)
     }
 
-    fn with_newest(&self, host: HostRows) -> Result<OwnRows, ChecksError> {
-        let live = self.all_live();
+    fn with_latest_results(&self, host: HostRows) -> Result<OwnRows, ChecksError> {
+        let live = self.check_states();
         let newest = |row: &Row<Check<'_>>| {
             let id = lower(row.value.id);
             let found = live.get(&id)?.newest();
@@ -272,18 +283,18 @@ impl HostChecks {
     }
 
     /// Returns a part of this host, after waiting until the leader has registered the host.
-    async fn registered(&self, part: &Part) -> Result<HostRows, ChecksError> {
+    async fn wait_registered(&self, part: &RowSelection) -> Result<HostRows, ChecksError> {
         let mut changes = self.changes();
         let wait = async {
             loop {
-                let host = self.part(part).await?;
+                let host = self.selected_rows(part).await?;
                 if host.node()?.is_some() {
                     return Ok(host);
                 }
                 changes.next().await;
             }
         };
-        tokio::time::timeout(self.shared.hold, wait).await.unwrap_or(Err(ChecksError::NoHost))
+        tokio::time::timeout(self.shared.registration_wait, wait).await.unwrap_or(Err(ChecksError::NoHost))
     }
 
     /// Registers a service with its checks. `replace_checks` removes its other checks, except the one that marks maintenance.
@@ -293,16 +304,16 @@ impl HostChecks {
         replace_checks: bool,
     ) -> Result<(), ChecksError> {
         definition.checks.iter().try_for_each(|check| self.refuse_unavailable(check))?;
-        let mut part = Part::service(&definition.id);
+        let mut part = RowSelection::service(&definition.id);
         part.checks.extend(definition.checks.iter().map(|check| check.id.clone()));
-        let host = self.registered(&part).await?;
+        let host = self.wait_registered(&part).await?;
         let services = host.services()?;
-        if services.iter().any(|row| is_of_cluster(row.value.origin, row.value.id, &definition.id)) {
-            return Err(ChecksError::OfCluster { id: definition.id.clone() });
+        if services.iter().any(|row| is_reserved(row.value.origin, row.value.id, &definition.id)) {
+            return Err(ChecksError::Reserved { id: definition.id.clone() });
         }
-        let known = Known::of(&host)?;
+        let known = CatalogChecks::of(&host)?;
         for check in &definition.checks {
-            refuse_of_cluster(&known, &check.id)?;
+            refuse_reserved(&known, &check.id)?;
         }
         let jobs = Jobs::of(&definition.checks);
         let mut checks = jobs.rows(&known, Origin::Agent);
@@ -318,21 +329,21 @@ impl HostChecks {
     pub async fn register_check(&self, definition: &CheckDefinition) -> Result<(), ChecksError> {
         self.refuse_unavailable(definition)?;
         let id = &definition.service_id;
-        let mut part = Part::check(&definition.id);
+        let mut part = RowSelection::check(&definition.id);
         part.services.extend((!id.is_empty()).then(|| id.clone()));
-        let host = self.registered(&part).await?;
+        let host = self.wait_registered(&part).await?;
         if !id.is_empty() && !has_service(&host, id)? {
             return Err(ChecksError::NoService { id: id.clone() });
         }
-        let mut known = Known::of(&host)?;
-        refuse_of_cluster(&known, &definition.id)?;
+        let mut known = CatalogChecks::of(&host)?;
+        refuse_reserved(&known, &definition.id)?;
         if definition.status.is_some() {
             let id = lower(&definition.id);
             known.0.remove(&id);
             // The status counts as a report, so it lasts for the TTL.
-            if let (Probe::Ttl(ttl), Some(live)) = (&definition.job.probe, self.live(&id)) {
+            if let (Probe::Ttl(ttl), Some(live)) = (&definition.job.probe, self.check_state(&id)) {
                 self.shared.deadlines.extend(&id, *ttl);
-                live.extend(*ttl);
+                live.renew_ttl(*ttl);
             }
         }
         let jobs = Jobs::of([definition]);
@@ -343,12 +354,12 @@ impl HostChecks {
     /// Gives checks without a result since a reboot their initial status, because the application that registers them has started again.
     async fn restart_after_reboot(&self, checks: &[CheckDefinition]) -> Result<(), ChecksError> {
         for check in checks {
-            let live = self.live(&lower(&check.id)).filter(|live| live.newest().output == REBOOTED);
+            let live = self.check_state(&lower(&check.id)).filter(|live| live.newest().output == REBOOT_OUTPUT);
             let (Some(live), Some(status)) = (live, check.status) else { continue };
             if let Probe::Ttl(_) = check.job.probe {
                 self.report(&check.id, status, "").await?;
             } else {
-                live.report(&self.shared.home, Found { status, output: String::new() }).await?;
+                live.report(&self.shared.home, CheckResult { status, output: String::new() }).await?;
             }
         }
         Ok(())
@@ -356,9 +367,11 @@ impl HostChecks {
 
     /// Refuses a check that this host may not or cannot run.
     pub(crate) fn refuse_unavailable(&self, check: &CheckDefinition) -> Result<(), ChecksError> {
-        let Home { catalog, node: own } = &self.shared.home;
+        let HostCatalog { catalog, node: own } = &self.shared.home;
         match &check.job.probe {
-            Probe::Script { .. } if self.shared.config.scripts != ScriptChecks::All => Err(ChecksError::Scripts),
+            Probe::Script { .. } if self.shared.config.scripts != ScriptChecks::All => {
+                Err(ChecksError::ScriptsDisabled)
+            }
             Probe::Alias { node, .. }
                 if !(node.is_empty() || node.eq_ignore_ascii_case(own) || catalog.has_all_hosts()) =>
             {
@@ -373,7 +386,7 @@ impl HostChecks {
         service: Option<Service<'_>>,
         checks: Vec<Check<'_>>,
         replace_checks: bool,
-        part: Part,
+        part: RowSelection,
     ) -> Result<(), ChecksError> {
         let node = Node { name: &self.shared.home.node, ..Node::default() };
         let registration = Registration { node, skip_node_update: true, service, checks, replace_checks };
@@ -382,7 +395,7 @@ impl HostChecks {
     }
 
     /// Writes to the catalog, then updates the running checks. `part`: what the write changes.
-    async fn write(&self, write: &CatalogWrite<'_>, part: Part) -> Result<Written, ChecksError> {
+    async fn write(&self, write: &CatalogWrite<'_>, part: RowSelection) -> Result<WriteOutcome, ChecksError> {
         let written = self.shared.home.catalog.write(write).await?;
         self.refresh(Some(part)).await;
         Ok(written)
@@ -390,51 +403,51 @@ impl HostChecks {
 
     /// Removes a service with its checks. Returns whether it was registered here.
     pub async fn deregister_service(&self, id: &str) -> Result<bool, ChecksError> {
-        let part = Part::service(id);
-        if !has_service(&self.part(&part).await?, id)? {
+        let part = RowSelection::service(id);
+        if !has_service(&self.selected_rows(&part).await?, id)? {
             return Ok(false);
         }
         let deregistration = Deregistration { node: &self.shared.home.node, service_id: id, check_id: "" };
-        Ok(self.write(&CatalogWrite::Deregister(deregistration), part).await?.was_there)
+        Ok(self.write(&CatalogWrite::Deregister(deregistration), part).await?.existed)
     }
 
     /// Removes a check. Returns whether it was registered here.
     pub async fn deregister_check(&self, id: &str) -> Result<bool, ChecksError> {
-        let part = Part::check(id);
-        if !self.part(&part).await?.checks()?.iter().any(|row| is_own(row.value.origin)) {
+        let part = RowSelection::check(id);
+        if !self.selected_rows(&part).await?.checks()?.iter().any(|row| is_own(row.value.origin)) {
             return Ok(false);
         }
         let deregistration = Deregistration { node: &self.shared.home.node, service_id: "", check_id: id };
-        Ok(self.write(&CatalogWrite::Deregister(deregistration), part).await?.was_there)
+        Ok(self.write(&CatalogWrite::Deregister(deregistration), part).await?.existed)
     }
 
     /// Records the result of a TTL check that a client reports.
     pub async fn report(&self, id: &str, status: CheckStatus, output: &str) -> Result<(), ChecksError> {
         let key = lower(id);
-        if self.live(&key).is_none() {
+        if self.check_state(&key).is_none() {
             // The check may have been registered just now, or the node may have just started.
-            self.refresh(Some(Part::check(id))).await;
+            self.refresh(Some(RowSelection::check(id))).await;
         }
-        let host = self.part(&Part::check(id)).await?;
+        let host = self.selected_rows(&RowSelection::check(id)).await?;
         let rows = host.checks()?;
         let row = rows.iter().find(|row| is_own(row.value.origin) && lower(row.value.id) == key);
         let check = row.ok_or_else(|| ChecksError::NoCheck { id: id.to_owned() })?;
         let no_ttl = || ChecksError::NoTtl { id: id.to_owned() };
         let job = Job::decode(check.value.job).ok_or_else(no_ttl)?;
         let Probe::Ttl(ttl) = job.probe else { return Err(no_ttl()) };
-        let live = self.live(&key).ok_or_else(no_ttl)?;
+        let live = self.check_state(&key).ok_or_else(no_ttl)?;
         self.shared.deadlines.extend(&key, ttl);
-        live.extend(ttl);
-        let found = Found { status, output: limited(output, job.output_bytes_max) };
+        live.renew_ttl(ttl);
+        let found = CheckResult { status, output: truncated(output, job.output_bytes_max) };
         let reported = live.report(&self.shared.home, found).await;
         // Wakes the task of the check again, so that it notices output that is to be written later.
-        live.extend(ttl);
+        live.renew_ttl(ttl);
         Ok(reported?)
     }
 
     /// Starts maintenance of a service, or ends it if `reason` is `None`.
     pub async fn maintain_service(&self, id: &str, reason: Option<&str>) -> Result<(), ChecksError> {
-        if !has_service(&self.part(&Part::service(id)).await?, id)? {
+        if !has_service(&self.selected_rows(&RowSelection::service(id)).await?, id)? {
             return Err(ChecksError::NoService { id: id.to_owned() });
         }
         self.maintain(&format!("{SERVICE_MAINTENANCE}{id}"), id, reason).await
@@ -447,8 +460,8 @@ impl HostChecks {
 
     /// Starts or ends maintenance. If it is already in that state, nothing changes, and the first reason is kept.
     async fn maintain(&self, id: &str, service_id: &str, reason: Option<&str>) -> Result<(), ChecksError> {
-        let part = Part::check(id);
-        let is_on = !self.registered(&part).await?.checks()?.is_empty();
+        let part = RowSelection::check(id);
+        let is_on = !self.wait_registered(&part).await?.checks()?.is_empty();
         match reason {
             Some(reason) if !is_on => self.register(None, vec![maintenance(id, service_id, reason)], false, part).await,
             None if is_on => self.deregister_check(id).await.map(drop),
@@ -462,7 +475,7 @@ impl HostChecks {
 pub struct OwnRows {
     host: HostRows,
     /// The newest result of each running check, by id. The catalog receives new output later.
-    newest: HashMap<String, Found>,
+    newest: HashMap<String, CheckResult>,
 }
 
 impl OwnRows {
@@ -485,13 +498,13 @@ impl OwnRows {
 }
 
 /// Returns whether this is a row with this id that the leader maintains.
-fn is_of_cluster(origin: Origin, known: &str, id: &str) -> bool {
+fn is_reserved(origin: Origin, known: &str, id: &str) -> bool {
     origin == Origin::Cluster && known.eq_ignore_ascii_case(id)
 }
 
-fn refuse_of_cluster(known: &Known<'_>, check_id: &str) -> Result<(), ChecksError> {
+fn refuse_reserved(known: &CatalogChecks<'_>, check_id: &str) -> Result<(), ChecksError> {
     match known.0.get(&lower(check_id)) {
-        Some(check) if check.origin == Origin::Cluster => Err(ChecksError::OfCluster { id: check_id.to_owned() }),
+        Some(check) if check.origin == Origin::Cluster => Err(ChecksError::Reserved { id: check_id.to_owned() }),
         Some(_) | None => Ok(()),
     }
 }

@@ -5,12 +5,12 @@
 //! deregisters stays deregistered.
 
 use super::catalog::CatalogError;
-use super::check_state::Home;
+use super::check_state::HostCatalog;
 use super::definition::{CheckDefinition, ServiceDefinition};
-use super::files::{Definitions, Mistake, lower};
-use super::probe::limited;
-use super::rows::{Jobs, Known, definition_errors, service};
-use super::{ChecksError, LOOK};
+use super::files::{DefinitionError, Definitions, lower};
+use super::probe::truncated;
+use super::rows::{CatalogChecks, Jobs, definition_errors, service};
+use super::{ChecksError, POLL_INTERVAL};
 use futures_util::future::join_all;
 use konsul_api::catalog::DEFINITIONS_CHECK;
 use konsul_state::{CatalogWrite, Check, Deregistration, HostRows, Node, Origin, Registration, Row, Service};
@@ -18,19 +18,19 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use tokio::time::Instant;
 
 /// Number of concurrent writes. Concurrent writes share entries in the log of the cluster.
-const TOGETHER: usize = 64;
+const CONCURRENT_WRITES: usize = 64;
 /// Marks a service that was deregistered: no row has this create index.
-const GONE: u64 = 0;
+const DEREGISTERED: u64 = 0;
 /// Maximum number of writes in one pass. Between two passes the agent handles requests of clients.
 const WRITES_MAX: usize = 512;
 /// Maximum size of the list of mistakes in the catalog.
-const MISTAKES_BYTES_MAX: usize = 4096;
+const ERRORS_BYTES_MAX: usize = 4096;
 
 /// Writes the definitions in files to the catalog.
 pub(super) struct Registrar {
-    home: Home,
+    home: HostCatalog,
     /// The create index of the host to which the other fields refer.
-    host: u64,
+    host_create_index: u64,
     /// The create index of each service at its comparison; `None`: the service was written, and has not been read back yet.
     services: HashMap<String, Option<u64>>,
     /// For each check, the create index of its service at the comparison; 0: the check belongs to the host.
@@ -38,7 +38,7 @@ pub(super) struct Registrar {
     /// Definitions that the catalog refused, by type and id.
     refused: BTreeMap<String, Refusal>,
     /// Checks whose service is not registered yet.
-    early: HashSet<String>,
+    awaiting_service: HashSet<String>,
     /// Whether the rows of deleted definitions were removed.
     has_removed: bool,
 }
@@ -46,44 +46,44 @@ pub(super) struct Registrar {
 struct Refusal {
     why: String,
     /// The time of the next attempt.
-    again: Instant,
+    retry_at: Instant,
 }
 
 /// The services and checks of the host in the catalog, by id.
-struct Found<'h> {
+struct CatalogRows<'h> {
     services: HashMap<String, Row<Service<'h>>>,
-    checks: Known<'h>,
+    checks: CatalogChecks<'h>,
 }
 
 /// The outcome of writing a definition.
 enum Outcome {
     /// The catalog already has it.
-    Same,
+    Unchanged,
     Written,
     Refused(String),
 }
 
-impl Found<'_> {
-    fn created(&self, service_id: &str) -> Option<u64> {
+impl CatalogRows<'_> {
+    fn create_index(&self, service_id: &str) -> Option<u64> {
         self.services.get(service_id).map(|row| row.create_index.get())
     }
 }
 
 impl Registrar {
-    pub(super) fn new(home: Home) -> Registrar {
+    pub(super) fn new(home: HostCatalog) -> Registrar {
         Registrar {
             home,
-            host: 0,
+            host_create_index: 0,
             services: HashMap::new(),
             checks: HashMap::new(),
             refused: BTreeMap::new(),
-            early: HashSet::new(),
+            awaiting_service: HashSet::new(),
             has_removed: false,
         }
     }
 
     /// Forgets all comparisons, because the files were read again.
-    pub(super) fn begin_anew(&mut self) {
+    pub(super) fn reset(&mut self) {
         *self = Registrar::new(self.home.clone());
     }
 
@@ -91,23 +91,23 @@ impl Registrar {
     /// left. A definition that the catalog refuses does not block the others.
     pub(super) async fn write(&mut self, host: &HostRows, definitions: &Definitions) -> Result<usize, ChecksError> {
         let Some(node) = host.node()? else { return Ok(0) };
-        if self.host != node.create_index.get() {
-            self.begin_anew();
-            self.host = node.create_index.get();
+        if self.host_create_index != node.create_index.get() {
+            self.reset();
+            self.host_create_index = node.create_index.get();
         }
         let services = host.services()?.into_iter().map(|row| (lower(row.value.id), row)).collect();
-        let found = Found { services, checks: Known::of(host)? };
+        let found = CatalogRows { services, checks: CatalogChecks::of(host)? };
         let mut writes = self.write_services(definitions, &found).await?;
         writes += self.write_checks(definitions, &found).await?;
-        if definitions.mistakes.is_empty() && !self.has_removed {
-            writes += self.remove_others(definitions, &found).await?;
+        if definitions.errors.is_empty() && !self.has_removed {
+            writes += self.remove_undefined(definitions, &found).await?;
             self.has_removed = true;
         }
         if writes > 0 {
             let services = definitions.services.len();
             tracing::info!(services, writes, "the definitions in files were registered in the catalog");
         }
-        Ok(writes + self.write_mistakes(&definitions.mistakes, &found).await?)
+        Ok(writes + self.write_errors(&definitions.errors, &found).await?)
     }
 
     /// Describes the refused definitions.
@@ -117,9 +117,13 @@ impl Registrar {
     }
 
     /// Reports the mistakes and the refusals in the catalog, where operators see them without the log of this host.
-    async fn write_mistakes(&mut self, mistakes: &[Mistake], found: &Found<'_>) -> Result<usize, ChecksError> {
-        let lines: Vec<String> = mistakes.iter().map(Mistake::without_content).chain(self.refusals()).collect();
-        let output = limited(&lines.join("\n"), MISTAKES_BYTES_MAX);
+    async fn write_errors(
+        &mut self,
+        mistakes: &[DefinitionError],
+        found: &CatalogRows<'_>,
+    ) -> Result<usize, ChecksError> {
+        let lines: Vec<String> = mistakes.iter().map(DefinitionError::without_content).chain(self.refusals()).collect();
+        let output = truncated(&lines.join("\n"), ERRORS_BYTES_MAX);
         let check = definition_errors(&output);
         let what = format!("check {}", check.id);
         if lines.is_empty() || found.checks.has(&check) || !self.may_be_tried(&what) {
@@ -130,16 +134,20 @@ impl Registrar {
     }
 
     fn may_be_tried(&self, what: &str) -> bool {
-        self.refused.get(what).is_none_or(|refusal| Instant::now() >= refusal.again)
+        self.refused.get(what).is_none_or(|refusal| Instant::now() >= refusal.retry_at)
     }
 
-    async fn write_services(&mut self, definitions: &Definitions, found: &Found<'_>) -> Result<usize, ChecksError> {
+    async fn write_services(
+        &mut self,
+        definitions: &Definitions,
+        found: &CatalogRows<'_>,
+    ) -> Result<usize, ChecksError> {
         let mut due = Vec::new();
         for (id, definition) in &definitions.services {
-            let created = found.created(id);
+            let created = found.create_index(id);
             let is_known = match self.services.get(id).copied() {
                 Some(None) => {
-                    self.services.insert(id.clone(), created.or(Some(GONE)));
+                    self.services.insert(id.clone(), created.or(Some(DEREGISTERED)));
                     true
                 }
                 // A client has deregistered the service.
@@ -153,11 +161,11 @@ impl Registrar {
         }
         due.truncate(WRITES_MAX);
         let mut writes = 0;
-        for due in due.chunks(TOGETHER) {
+        for due in due.chunks(CONCURRENT_WRITES) {
             let outcomes = join_all(due.iter().map(|(_, definition)| self.write_service(definition, found))).await;
             for ((id, _), outcome) in due.iter().zip(outcomes) {
                 let outcome = outcome?;
-                let created = if let Outcome::Same = outcome { found.created(id) } else { None };
+                let created = if let Outcome::Unchanged = outcome { found.create_index(id) } else { None };
                 if self.is_settled(format!("service {id}"), &outcome) {
                     self.services.insert((*id).clone(), created);
                 }
@@ -167,12 +175,12 @@ impl Registrar {
         Ok(writes)
     }
 
-    async fn write_checks(&mut self, definitions: &Definitions, found: &Found<'_>) -> Result<usize, ChecksError> {
+    async fn write_checks(&mut self, definitions: &Definitions, found: &CatalogRows<'_>) -> Result<usize, ChecksError> {
         let mut due = Vec::new();
         for (id, definition) in &definitions.checks {
             let of = &definition.service_id;
-            let Some(owner) = (if of.is_empty() { Some(0) } else { found.created(&lower(of)) }) else {
-                if !definitions.services.contains_key(&lower(of)) && self.early.insert(id.clone()) {
+            let Some(owner) = (if of.is_empty() { Some(0) } else { found.create_index(&lower(of)) }) else {
+                if !definitions.services.contains_key(&lower(of)) && self.awaiting_service.insert(id.clone()) {
                     tracing::info!(
                         check = id,
                         service = of,
@@ -181,14 +189,14 @@ impl Registrar {
                 }
                 continue;
             };
-            self.early.remove(id);
+            self.awaiting_service.remove(id);
             if self.checks.get(id) != Some(&owner) && self.may_be_tried(&format!("check {id}")) {
                 due.push((id, owner, definition));
             }
         }
         due.truncate(WRITES_MAX);
         let mut writes = 0;
-        for due in due.chunks(TOGETHER) {
+        for due in due.chunks(CONCURRENT_WRITES) {
             let outcomes = join_all(due.iter().map(|(_, _, definition)| self.write_check(definition, found))).await;
             for ((id, owner, _), outcome) in due.iter().zip(outcomes) {
                 let outcome = outcome?;
@@ -212,11 +220,15 @@ impl Registrar {
         if !self.refused.contains_key(&what) {
             tracing::warn!(what, why, "the catalog refused a definition from a file; the node tries again");
         }
-        self.refused.insert(what, Refusal { why: why.clone(), again: Instant::now() + LOOK });
+        self.refused.insert(what, Refusal { why: why.clone(), retry_at: Instant::now() + POLL_INTERVAL });
         false
     }
 
-    async fn write_service(&self, definition: &ServiceDefinition, found: &Found<'_>) -> Result<Outcome, ChecksError> {
+    async fn write_service(
+        &self,
+        definition: &ServiceDefinition,
+        found: &CatalogRows<'_>,
+    ) -> Result<Outcome, ChecksError> {
         let mut wanted = service(definition, Origin::File);
         let before = found.services.get(&lower(&definition.id)).map(|row| &row.value);
         if definition.enable_tag_override
@@ -227,16 +239,16 @@ impl Registrar {
         let jobs = Jobs::of(&definition.checks);
         let checks = jobs.rows(&found.checks, Origin::File);
         if before == Some(&wanted) && checks.iter().all(|check| found.checks.has(check)) {
-            return Ok(Outcome::Same);
+            return Ok(Outcome::Unchanged);
         }
         self.register(Some(wanted), checks).await
     }
 
-    async fn write_check(&self, definition: &CheckDefinition, found: &Found<'_>) -> Result<Outcome, ChecksError> {
+    async fn write_check(&self, definition: &CheckDefinition, found: &CatalogRows<'_>) -> Result<Outcome, ChecksError> {
         let jobs = Jobs::of([definition]);
         let checks = jobs.rows(&found.checks, Origin::File);
         if checks.iter().all(|check| found.checks.has(check)) {
-            return Ok(Outcome::Same);
+            return Ok(Outcome::Unchanged);
         }
         self.register(None, checks).await
     }
@@ -254,7 +266,7 @@ impl Registrar {
     }
 
     /// Removes the rows of deleted definitions. Not called while a file has a mistake, because its definitions are unknown then.
-    async fn remove_others(&self, definitions: &Definitions, found: &Found<'_>) -> Result<usize, ChecksError> {
+    async fn remove_undefined(&self, definitions: &Definitions, found: &CatalogRows<'_>) -> Result<usize, ChecksError> {
         let is_defined = |id: &String, check: &Check<'_>| {
             let of_service = definitions.services.get(&lower(check.service_id));
             definitions.checks.contains_key(id)
@@ -271,7 +283,7 @@ impl Registrar {
             .filter(|(id, check)| !is_defined(id, check) && !gone_services.contains_key(&lower(check.service_id)));
         let gone: Vec<(&str, &str)> =
             gone_services.values().map(|id| (*id, "")).chain(gone_checks.map(|(_, check)| ("", check.id))).collect();
-        for together in gone.chunks(TOGETHER) {
+        for together in gone.chunks(CONCURRENT_WRITES) {
             let removed = together.iter().map(|(service_id, check_id)| async move {
                 let deregistration = Deregistration { node: &self.home.node, service_id, check_id };
                 self.home.catalog.write(&CatalogWrite::Deregister(deregistration)).await

@@ -47,7 +47,7 @@ impl<'d> Jobs<'d> {
     }
 
     /// Returns the rows. An existing check keeps its status, because registering a service again does not change its health.
-    pub(super) fn rows<'r>(&'r self, known: &Known<'r>, origin: Origin) -> Vec<Check<'r>> {
+    pub(super) fn rows<'r>(&'r self, known: &CatalogChecks<'r>, origin: Origin) -> Vec<Check<'r>> {
         let row = |(definition, job): &'r (&'d CheckDefinition, String)| {
             let before = known.0.get(&lower(&definition.id));
             let before = before.filter(|check| check.service_id.eq_ignore_ascii_case(&definition.service_id));
@@ -73,11 +73,11 @@ impl<'d> Jobs<'d> {
 }
 
 /// The checks of this host in the catalog, by id.
-pub(super) struct Known<'r>(pub(super) BTreeMap<String, Check<'r>>);
+pub(super) struct CatalogChecks<'r>(pub(super) BTreeMap<String, Check<'r>>);
 
-impl<'r> Known<'r> {
-    pub(super) fn of(host: &'r HostRows) -> Result<Known<'r>, DecodeError> {
-        Ok(Known(host.checks()?.into_iter().map(|row| (lower(row.value.id), row.value)).collect()))
+impl<'r> CatalogChecks<'r> {
+    pub(super) fn of(host: &'r HostRows) -> Result<CatalogChecks<'r>, DecodeError> {
+        Ok(CatalogChecks(host.checks()?.into_iter().map(|row| (lower(row.value.id), row.value)).collect()))
     }
 
     /// Returns whether the catalog already has an equal check.

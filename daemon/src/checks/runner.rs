@@ -1,11 +1,11 @@
 //! The task of a single check: it schedules the probes and reports their results.
 
 use super::alias;
-use super::catalog::{CatalogError, Part};
-use super::check_state::{CheckState, Home};
+use super::catalog::{CatalogError, RowSelection};
+use super::check_state::{CheckState, HostCatalog};
 use super::counter::Counter;
 use super::definition::{Job, Probe, Thresholds};
-use super::probe::{self, Found, Units};
+use super::probe::{self, CheckResult, Units};
 use crate::metrics::AgentMetrics;
 use crate::tls::CheckTls;
 use futures_util::future::BoxFuture;
@@ -18,32 +18,32 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
 /// Maximum number of concurrent programs. Checks that wait for a slot are visible in the metrics.
-const PROGRAMS_MAX: usize = 64;
+const SCRIPTS_MAX: usize = 64;
 /// Maximum number of concurrent probes over the network, and the part (1/4) of this process's descriptors that they may use.
 const SOCKETS_MAX: u64 = 4096;
 const SOCKETS_SHARE: u64 = 4;
 /// A probe that starts later than this counts as late in the metrics.
-const LATE: Duration = Duration::from_secs(1);
+const LATE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Pause after a probe that this host could not run.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Maximum time between two reads of the state of a unit.
-const UNIT_LOOK: Duration = Duration::from_secs(60);
+const UNIT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Polling interval of a unit whose thresholds require several results.
 const UNIT_INTERVAL: Duration = Duration::from_secs(10);
 /// Each check runs its first probe within this time, also after a start: its service may have failed while the node was off.
-const FIRST_LOOK: Duration = Duration::from_secs(1);
+const FIRST_DELAY_MAX: Duration = Duration::from_secs(1);
 /// While the host cannot run the probe, a check keeps its status for this time: the failure says nothing about the service.
-const BLIND_MAX: Duration = Duration::from_secs(30);
+const UNAVAILABLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Minimum time between two reads of an aliased service, and of one that does not exist.
-const ALIAS_PAUSE: Duration = Duration::from_millis(50);
-const ABSENT_PAUSE: Duration = Duration::from_secs(1);
+const ALIAS_INTERVAL: Duration = Duration::from_millis(50);
+const ABSENT_ALIAS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Resources that all checks of this host share.
 #[derive(Clone)]
 pub(super) struct ProbeResources {
-    pub(super) home: Home,
+    pub(super) home: HostCatalog,
     pub(super) metrics: AgentMetrics,
-    programs: Arc<Semaphore>,
+    scripts: Arc<Semaphore>,
     sockets: Arc<Semaphore>,
     units: Arc<Units>,
     tls: Arc<CheckTls>,
@@ -51,20 +51,20 @@ pub(super) struct ProbeResources {
 
 /// The task of one check.
 pub(super) struct Task {
-    pub(super) means: ProbeResources,
-    pub(super) live: Arc<CheckState>,
+    pub(super) resources: ProbeResources,
+    pub(super) state: Arc<CheckState>,
     pub(super) job: Job,
 }
 
 impl ProbeResources {
-    pub(super) fn new(home: Home, metrics: AgentMetrics, tls: CheckTls) -> ProbeResources {
+    pub(super) fn new(home: HostCatalog, metrics: AgentMetrics, tls: CheckTls) -> ProbeResources {
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let sockets = (descriptors / SOCKETS_SHARE).clamp(1, SOCKETS_MAX);
-        let sockets = Arc::new(Semaphore::new(usize::try_from(sockets).unwrap_or(PROGRAMS_MAX)));
+        let sockets = Arc::new(Semaphore::new(usize::try_from(sockets).unwrap_or(SCRIPTS_MAX)));
         ProbeResources {
             home,
             metrics,
-            programs: Arc::new(Semaphore::new(PROGRAMS_MAX)),
+            scripts: Arc::new(Semaphore::new(SCRIPTS_MAX)),
             sockets,
             units: Arc::default(),
             tls: Arc::new(tls),
@@ -72,31 +72,31 @@ impl ProbeResources {
     }
 
     /// Returns the semaphore for a probe. Network probes use little processor time, so only programs have a low limit.
-    fn places(&self, probe: &Probe) -> &Semaphore {
-        if let Probe::Script { .. } = probe { &self.programs } else { &self.sockets }
+    fn permits(&self, probe: &Probe) -> &Semaphore {
+        if let Probe::Script { .. } = probe { &self.scripts } else { &self.sockets }
     }
 
-    async fn report(&self, live: &CheckState, found: Found) {
-        self.metrics.ran(found.status.word());
-        tell(live.report(&self.home, found).await);
+    async fn report(&self, state: &CheckState, found: CheckResult) {
+        self.metrics.count_run(found.status.word());
+        log_failure(state.report(&self.home, found).await);
     }
 }
 
 /// Logs a failed report. The task of the check writes it again later.
-fn tell(reported: Result<(), CatalogError>) {
+fn log_failure(reported: Result<(), CatalogError>) {
     if let Err(error) = reported {
         tracing::debug!(%error, "the result of a check was not written; the node tries again");
     }
 }
 
 /// Reports a fixed result, for a check that is not run.
-pub(super) fn keep(home: Home, live: Arc<CheckState>, found: Found) -> BoxFuture<'static, ()> {
+pub(super) fn report_fixed(home: HostCatalog, state: Arc<CheckState>, found: CheckResult) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         loop {
-            tell(live.report(&home, found.clone()).await);
+            log_failure(state.report(&home, found.clone()).await);
             tokio::select! {
-                () = live.changed_by_client() => {}
-                () = live.keep_written(&home) => {}
+                () = state.changed_by_client() => {}
+                () = state.write_loop(&home) => {}
             }
         }
     })
@@ -104,17 +104,17 @@ pub(super) fn keep(home: Home, live: Arc<CheckState>, found: Found) -> BoxFuture
 
 /// Runs a check until the returned future is dropped. The future is on the heap, and each type of check has its own: a host may have
 /// thousands of TTL checks, which need much less memory than probes.
-pub(super) fn carry_out(task: Task) -> BoxFuture<'static, ()> {
-    let Task { means, live, job } = task;
+pub(super) fn run_check(task: Task) -> BoxFuture<'static, ()> {
+    let Task { resources, state, job } = task;
     match job.probe {
-        Probe::Ttl(_) => Box::pin(expire(means.home, live)),
+        Probe::Ttl(_) => Box::pin(expire(resources.home, state)),
         // systemd reports changes, so the unit need not be polled. Thresholds count probes, so they require polling.
         Probe::Unit { unit } if job.thresholds == Thresholds::default() => {
-            Box::pin(async move { follow_unit(&means, &live, &unit).await })
+            Box::pin(async move { follow_unit(&resources, &state, &unit).await })
         }
         Probe::Alias { node, service_id } => Box::pin(async move {
-            let node = if node.is_empty() { &*means.home.node } else { node.as_str() };
-            follow_others(&means, &live, node, &service_id).await;
+            let node = if node.is_empty() { &*resources.home.node } else { node.as_str() };
+            follow_alias(&resources, &state, node, &service_id).await;
         }),
         Probe::Http(_)
         | Probe::Tcp { .. }
@@ -122,107 +122,107 @@ pub(super) fn carry_out(task: Task) -> BoxFuture<'static, ()> {
         | Probe::Grpc { .. }
         | Probe::H2Ping { .. }
         | Probe::Unit { .. }
-        | Probe::Script { .. } => Box::pin(poll(Task { means, live, job })),
+        | Probe::Script { .. } => Box::pin(poll(Task { resources, state, job })),
     }
 }
 
 /// Runs a check whose service is probed at an interval.
 async fn poll(task: Task) {
-    let Task { means, live, job } = &task;
+    let Task { resources, state, job } = &task;
     let interval = if job.interval.is_zero() { UNIT_INTERVAL } else { job.interval };
     let mut counter = Counter::new(job.thresholds);
     // The first probes are spread out, so that they do not all run at once after a start.
-    let within = FIRST_LOOK.min(interval);
+    let within = FIRST_DELAY_MAX.min(interval);
     let mut next = Instant::now() + rand::rng().random_range(Duration::ZERO..=within);
     let (mut seen, mut is_hindered) = (Instant::now(), false);
     // The second interval is shortened at random, so that checks that started together spread out.
     let mut pause = rand::rng().random_range(interval / 2..=interval);
     loop {
-        live.wait_until(&means.home, next).await;
-        let Ok(place) = means.places(&job.probe).acquire().await else { return };
-        if next.elapsed() > LATE {
-            means.metrics.late.inc();
+        state.wait_until(&resources.home, next).await;
+        let Ok(place) = resources.permits(&job.probe).acquire().await else { return };
+        if next.elapsed() > LATE_THRESHOLD {
+            resources.metrics.late.inc();
         }
         // On the heap, because a probe needs much more memory than the pause between two of them.
-        let Some(looked) = Box::pin(probe::look(job, &means.units, &means.tls)).await else { return };
+        let Some(looked) = Box::pin(probe::run_probe(job, &resources.units, &resources.tls)).await else { return };
         drop(place);
         next = Instant::now() + pause;
         pause = interval;
         let found = match looked {
             Ok(found) => found,
-            Err(hindered) if seen.elapsed() < BLIND_MAX => {
+            Err(hindered) if seen.elapsed() < UNAVAILABLE_TIME_MAX => {
                 if !is_hindered {
-                    tracing::warn!(check = live.id(), %hindered, "the status of a check could not be updated; the node \
+                    tracing::warn!(check = state.id(), %hindered, "the status of a check could not be updated; the node \
                                                                   tries again");
                 }
                 is_hindered = true;
-                means.metrics.late.inc();
-                next = next.min(Instant::now() + RETRY);
+                resources.metrics.late.inc();
+                next = next.min(Instant::now() + RETRY_DELAY);
                 continue;
             }
-            Err(hindered) => Found::critical(hindered.to_string()),
+            Err(hindered) => CheckResult::critical(hindered.to_string()),
         };
         (seen, is_hindered) = (Instant::now(), false);
         if let Some(status) = counter.status(found.status) {
             // Without a leader a report blocks. It must not delay the next probe; `wait_until` writes the result later.
-            let reported = means.report(live, Found { status, ..found });
+            let reported = resources.report(state, CheckResult { status, ..found });
             let _elapsed = tokio::time::timeout_at(next, reported).await;
         }
     }
 }
 
 /// Runs a TTL check: it becomes critical when no client reports in time.
-async fn expire(home: Home, live: Arc<CheckState>) {
+async fn expire(home: HostCatalog, state: Arc<CheckState>) {
     loop {
-        let end = live.end();
+        let end = state.deadline();
         let is_expired = tokio::select! {
-            () = live.changed_by_client() => false,
-            () = live.wait_until(&home, end) => true,
+            () = state.changed_by_client() => false,
+            () = state.wait_until(&home, end) => true,
         };
         if !is_expired {
             continue;
         }
-        let last = live.newest().output;
+        let last = state.newest().output;
         let output = if last.is_empty() || last.starts_with("TTL expired") {
             "TTL expired".to_owned()
         } else {
             format!("TTL expired (last output before timeout follows): {last}")
         };
-        tell(live.report(&home, Found::critical(output)).await);
+        log_failure(state.report(&home, CheckResult::critical(output)).await);
         tokio::select! {
-            () = live.changed_by_client() => {}
-            () = live.keep_written(&home) => {}
+            () = state.changed_by_client() => {}
+            () = state.write_loop(&home) => {}
         }
     }
 }
 
 /// Follows the state of a unit through systemd's signals. If systemd does not answer, a known unit keeps its status for a moment,
 /// because upgrades restart the bus.
-async fn follow_unit(means: &ProbeResources, live: &CheckState, unit: &str) {
+async fn follow_unit(resources: &ProbeResources, state: &CheckState, unit: &str) {
     let mut seen: Option<Instant> = None;
     loop {
-        let Err(error) = follow_bus(means, live, unit, &mut seen).await;
-        if seen.is_none_or(|seen| seen.elapsed() >= BLIND_MAX) {
+        let Err(error) = follow_bus(resources, state, unit, &mut seen).await;
+        if seen.is_none_or(|seen| seen.elapsed() >= UNAVAILABLE_TIME_MAX) {
             let output = format!("{unit}: systemd cannot be queried: {error}");
-            means.report(live, Found::critical(output)).await;
+            resources.report(state, CheckResult::critical(output)).await;
         }
-        live.wait_until(&means.home, Instant::now() + RETRY).await;
+        state.wait_until(&resources.home, Instant::now() + RETRY_DELAY).await;
     }
 }
 
 /// Follows a unit until the connection to the bus fails. `seen`: when the state was last known.
 async fn follow_bus(
-    means: &ProbeResources,
-    live: &CheckState,
+    resources: &ProbeResources,
+    state: &CheckState,
     unit: &str,
     seen: &mut Option<Instant>,
 ) -> zbus::Result<Infallible> {
-    let mut watched = means.units.watch(unit).await?;
+    let mut watched = resources.units.watch(unit).await?;
     loop {
-        let found = watched.look().await?;
+        let found = watched.status().await?;
         *seen = Some(Instant::now());
         let changed = tokio::select! {
-            () = means.report(live, found) => None,
+            () = resources.report(state, found) => None,
             // Without a leader the report blocks. A change in the meantime replaces it with a newer one.
             changed = watched.changed() => Some(changed),
         };
@@ -230,8 +230,8 @@ async fn follow_bus(
             Some(changed) => changed,
             None => tokio::select! {
                 changed = watched.changed() => changed,
-                () = live.changed_by_client() => Ok(()),
-                () = live.wait_until(&means.home, Instant::now() + UNIT_LOOK) => Ok(()),
+                () = state.changed_by_client() => Ok(()),
+                () = state.wait_until(&resources.home, Instant::now() + UNIT_REFRESH_INTERVAL) => Ok(()),
             },
         };
         // Until now every change was reported, so the last result was still valid.
@@ -241,33 +241,33 @@ async fn follow_bus(
 }
 
 /// Follows another service through the changes that the catalog reports for it and its host.
-async fn follow_others(means: &ProbeResources, live: &CheckState, node: &str, service_id: &str) {
-    let part = Part::health(service_id);
+async fn follow_alias(resources: &ProbeResources, state: &CheckState, node: &str, service_id: &str) {
+    let part = RowSelection::health(service_id);
     let mut name = None;
-    let mut changes = means.home.catalog.changes_of(node, None);
+    let mut changes = resources.home.catalog.health_changes(node, None);
     loop {
         let looked = Instant::now();
-        let found = match means.home.catalog.part(node, &part).await {
+        let found = match resources.home.catalog.selected_rows(node, &part).await {
             Ok(host) => {
                 let now = alias::service_name(&host, service_id);
                 if now != name {
                     // The host is read again after subscribing, so that no change is missed.
-                    changes = means.home.catalog.changes_of(node, now.as_deref());
+                    changes = resources.home.catalog.health_changes(node, now.as_deref());
                     name = now;
                     continue;
                 }
-                alias::found(&host, node, service_id, live.id())
+                alias::worst_status(&host, node, service_id, state.id())
             }
-            Err(error) => Found::critical(format!("read the checks of {node}: {error}")),
+            Err(error) => CheckResult::critical(format!("read the checks of {node}: {error}")),
         };
-        if found != live.newest() {
-            means.report(live, found).await;
+        if found != state.newest() {
+            resources.report(state, found).await;
         }
-        let pause = if name.is_none() { ABSENT_PAUSE } else { ALIAS_PAUSE };
+        let pause = if name.is_none() { ABSENT_ALIAS_INTERVAL } else { ALIAS_INTERVAL };
         tokio::select! {
             () = async { changes.next().await; sleep_until(looked + pause).await } => {}
-            () = live.changed_by_client() => {}
-            () = live.keep_written(&means.home) => {}
+            () = state.changed_by_client() => {}
+            () = state.write_loop(&resources.home) => {}
         }
     }
 }
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_ttl_check_needs_less_memory_than_a_probe() {
-        let bytes = future_bytes(|(home, live): (Home, Arc<CheckState>)| expire(home, live));
+        let bytes = future_bytes(|(home, state): (HostCatalog, Arc<CheckState>)| expire(home, state));
         assert!(bytes <= 2048, "{bytes} bytes for each check");
     }
 }

@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_those_that_consul_connects_to() {
+    fn addresses_are_parsed_like_consul() {
         let table = [
             (":5432", Some(("", "5432"))),
             ("localhost:http", Some(("localhost", "http"))),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_those_that_consul_requests() {
+    fn urls_are_parsed_like_consul() {
         let table = [
             ("http://h?x=1", Some("h:80 h /?x=1")),
             ("http://h:81", Some("h:81 h:81 /")),
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_is_resolved_from_where_it_came() {
+    fn a_redirect_is_resolved_against_the_request_url() {
         let base = Url::parse("http://u:p@h:81/a/b?x=1").unwrap();
         let table = [
             ("https://other/", "other:443 /"),

@@ -10,18 +10,18 @@ use konsul_state::{
 use std::collections::BTreeMap;
 
 /// A catalog that applies commands one after the other.
-struct OneState {
+struct TestCatalog {
     scratch: Scratch,
     watches: Watches,
     index: Mutex<u64>,
     dir: tempfile::TempDir,
 }
 
-impl OneState {
-    fn new() -> Arc<OneState> {
+impl TestCatalog {
+    fn new() -> Arc<TestCatalog> {
         let dir = tempfile::tempdir().unwrap();
         let scratch = Scratch::create(dir.path()).unwrap();
-        let state = OneState { scratch, watches: Watches::new(), index: Mutex::default(), dir };
+        let state = TestCatalog { scratch, watches: Watches::new(), index: Mutex::default(), dir };
         let mut form = Vec::new();
         Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS }).encode(&mut form);
         state.apply(&form);
@@ -39,8 +39,8 @@ impl OneState {
     }
 
     /// Creates a state with the host of the agent, as the leader registers it.
-    fn with_host() -> Arc<OneState> {
-        let state = OneState::new();
+    fn with_host() -> Arc<TestCatalog> {
+        let state = TestCatalog::new();
         let node = Node { name: "n1", address: "10.0.0.1", ..Node::default() };
         let host = Registration { node, ..Registration::default() };
         let mut command = Vec::new();
@@ -60,22 +60,26 @@ impl OneState {
     }
 }
 
-impl Catalog for OneState {
+impl Catalog for TestCatalog {
     fn host<'c>(&'c self, name: &'c str) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
         Box::pin(async move { self.read(|view| view.host(name)) })
     }
 
-    fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<Written, CatalogError>> {
+    fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<WriteOutcome, CatalogError>> {
         Box::pin(async move {
             let mut command = Vec::new();
             write.encode(&mut command);
             let (outcome, index) = self.apply(&command);
-            let was_there = CatalogWrite::outcome(outcome)?;
-            Ok(Written { was_there, index })
+            let existed = CatalogWrite::outcome(outcome)?;
+            Ok(WriteOutcome { existed, index })
         })
     }
 
-    fn part<'c>(&'c self, name: &'c str, part: &'c Part) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
+    fn selected_rows<'c>(
+        &'c self,
+        name: &'c str,
+        part: &'c RowSelection,
+    ) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
         Box::pin(async move { self.read(|view| part.read(view, name)) })
     }
 
@@ -83,20 +87,20 @@ impl Catalog for OneState {
         subscribe(&self.watches, host)
     }
 
-    fn changes_of(&self, host: &str, service: Option<&str>) -> Box<dyn Changes> {
-        subscribe_to(&self.watches, host, service)
+    fn health_changes(&self, host: &str, service: Option<&str>) -> Box<dyn Changes> {
+        subscribe_to_health(&self.watches, host, service)
     }
 }
 
 /// An agent that runs until this value is dropped.
-struct Running {
+struct TestAgent {
     agent: HostChecks,
     stop: CancellationToken,
     task: Option<tokio::task::JoinHandle<()>>,
 }
 
-impl Running {
-    fn start(state: &Arc<OneState>, services_dir: &std::path::Path, scripts: ScriptChecks) -> Running {
+impl TestAgent {
+    fn start(state: &Arc<TestCatalog>, services_dir: &std::path::Path, scripts: ScriptChecks) -> TestAgent {
         let config = AgentConfig {
             services_dir: services_dir.to_owned(),
             scripts,
@@ -107,11 +111,17 @@ impl Running {
         let reload = crate::shutdown::hangups().unwrap().requests();
         let deadlines = state.dir.path().join("ttl-checks.json");
         let boot_id = state.dir.path().join("boot-id");
-        let host =
-            CheckedHost { catalog, node: "n1".to_owned(), hold: Duration::from_secs(5), reload, deadlines, boot_id };
+        let host = CheckedHost {
+            catalog,
+            node: "n1".to_owned(),
+            registration_wait: Duration::from_secs(5),
+            reload,
+            deadlines,
+            boot_id,
+        };
         let (agent, task) = HostChecks::new(host, config, AgentMetrics::default());
         let stop = CancellationToken::new();
-        Running { agent, task: Some(tokio::spawn(task.run(stop.clone()))), stop }
+        TestAgent { agent, task: Some(tokio::spawn(task.run(stop.clone()))), stop }
     }
 
     async fn stop(mut self) {
@@ -132,12 +142,12 @@ async fn until(what: &str, is_so: impl Fn() -> bool) {
     }
 }
 
-const NOWHERE: &str = "/nonexistent/services.d";
+const MISSING_DIR: &str = "/nonexistent/services.d";
 
 #[tokio::test]
 async fn a_check_and_its_status_outlive_a_restart_of_the_agent() {
-    let state = OneState::with_host();
-    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let state = TestCatalog::with_host();
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     let web = service(r#"{"Name":"web","Check":{"TTL":"1h","Notes":"n"}}"#);
     running.agent.register_service(&web, false).await.unwrap();
     assert_eq!(state.status("service:web"), Some((CheckStatus::Critical, String::new())));
@@ -145,11 +155,11 @@ async fn a_check_and_its_status_outlive_a_restart_of_the_agent() {
     assert_eq!(state.status("service:web"), Some((CheckStatus::Passing, "good".to_owned())));
     running.stop().await;
 
-    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     running.agent.report("service:web", CheckStatus::Passing, "better").await.unwrap();
     let written = state.status("service:web");
     assert_eq!(written, Some((CheckStatus::Passing, "good".to_owned())), "other output alone is written later");
-    let own = running.agent.own().await.unwrap();
+    let own = running.agent.own_rows().await.unwrap();
     assert_eq!(own.checks().unwrap()[0].value.output, "better", "and shown at once");
     // Clients register again when they start.
     running.agent.register_service(&web, true).await.unwrap();
@@ -159,8 +169,8 @@ async fn a_check_and_its_status_outlive_a_restart_of_the_agent() {
 
 #[tokio::test]
 async fn a_ttl_check_is_critical_when_no_client_reports() {
-    let state = OneState::with_host();
-    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let state = TestCatalog::with_host();
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     let check = CheckDefinition::parse(br#"{"Name":"beat","TTL":"200ms","Status":"passing"}"#).unwrap();
     running.agent.register_check(&check).await.unwrap();
     until("it expires", || state.status("beat") == Some((CheckStatus::Critical, "TTL expired".to_owned()))).await;
@@ -174,8 +184,8 @@ async fn a_ttl_check_is_critical_when_no_client_reports() {
 
 #[tokio::test]
 async fn a_tcp_check_follows_its_server_and_an_alias_follows_the_check() {
-    let state = OneState::with_host();
-    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let state = TestCatalog::with_host();
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     // No other test takes the closed port at this address.
     let server = tokio::net::TcpListener::bind("127.0.1.2:0").await.unwrap();
     let address = server.local_addr().unwrap();
@@ -192,11 +202,11 @@ async fn a_tcp_check_follows_its_server_and_an_alias_follows_the_check() {
 }
 
 #[tokio::test]
-async fn files_are_a_desired_state() {
-    let (state, dir) = (OneState::with_host(), tempfile::tempdir().unwrap());
+async fn the_catalog_is_reconciled_with_the_files() {
+    let (state, dir) = (TestCatalog::with_host(), tempfile::tempdir().unwrap());
     let file = dir.path().join("db.hcl");
     std::fs::write(&file, "service {\n  name = \"db\"\n  port = 5432\n  check {\n    ttl = \"1h\"\n  }\n}\n").unwrap();
-    let running = Running::start(&state, dir.path(), ScriptChecks::Off);
+    let running = TestAgent::start(&state, dir.path(), ScriptChecks::Off);
     let port = || {
         let view = state.scratch.store().view().unwrap();
         view.service("n1", "db").unwrap().map(|row| row.value.port)
@@ -230,8 +240,8 @@ async fn files_are_a_desired_state() {
 
 #[tokio::test]
 async fn maintenance_is_a_critical_check_that_stays_when_the_service_is_registered_again() {
-    let state = OneState::with_host();
-    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let state = TestCatalog::with_host();
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     let web = service(r#"{"Name":"web"}"#);
     running.agent.register_service(&web, false).await.unwrap();
     running.agent.maintain_service("web", Some("why")).await.unwrap();
@@ -250,19 +260,19 @@ async fn maintenance_is_a_critical_check_that_stays_when_the_service_is_register
 }
 
 #[tokio::test]
-async fn programs_run_only_if_the_configuration_allows_it() {
-    let (state, dir) = (OneState::with_host(), tempfile::tempdir().unwrap());
+async fn scripts_run_only_if_the_configuration_allows_it() {
+    let (state, dir) = (TestCatalog::with_host(), tempfile::tempdir().unwrap());
     let script = r#"{"name":"s","args":["/bin/sh","-c","echo ran"],"interval":"1s"}"#;
     std::fs::write(dir.path().join("s.json"), format!("{{\"check\":{script}}}")).unwrap();
     let check = CheckDefinition::parse(script.replace("\"s\"", "\"api\"").as_bytes()).unwrap();
-    let running = Running::start(&state, dir.path(), ScriptChecks::Off);
+    let running = TestAgent::start(&state, dir.path(), ScriptChecks::Off);
     until("the check says why it is not carried out", || {
         state.status("s").is_some_and(|(_, output)| output.contains("agent.script_checks"))
     })
     .await;
-    assert!(matches!(running.agent.register_check(&check).await, Err(ChecksError::Scripts)));
+    assert!(matches!(running.agent.register_check(&check).await, Err(ChecksError::ScriptsDisabled)));
     running.stop().await;
-    let running = Running::start(&state, dir.path(), ScriptChecks::Files);
+    let running = TestAgent::start(&state, dir.path(), ScriptChecks::Files);
     let ran = || state.status("s") == Some((CheckStatus::Passing, "ran\n".to_owned()));
     until("the program of the file runs", ran).await;
     // While the file has a mistake it defines nothing, but its check stays in the catalog.
@@ -270,19 +280,19 @@ async fn programs_run_only_if_the_configuration_allows_it() {
     std::fs::write(&file, "{").unwrap();
     running.agent.reload();
     running.stop().await;
-    let running = Running::start(&state, dir.path(), ScriptChecks::Files);
+    let running = TestAgent::start(&state, dir.path(), ScriptChecks::Files);
     until("the program is refused", || state.status("s").is_some_and(|found| found.0 == CheckStatus::Critical)).await;
     std::fs::write(&file, right).unwrap();
     running.agent.reload();
     until("the program runs again", ran).await;
-    assert!(matches!(running.agent.register_check(&check).await, Err(ChecksError::Scripts)));
+    assert!(matches!(running.agent.register_check(&check).await, Err(ChecksError::ScriptsDisabled)));
     running.stop().await;
 }
 
 #[tokio::test]
 async fn two_alias_checks_of_a_host_do_not_keep_each_other_critical() {
-    let state = OneState::with_host();
-    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let state = TestCatalog::with_host();
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     for name in ["a", "b"] {
         running.agent.register_service(&service(&format!(r#"{{"Name":"{name}"}}"#)), false).await.unwrap();
         let alias = format!(r#"{{"Name":"alias-{name}","AliasService":"{name}"}}"#);
@@ -295,11 +305,11 @@ async fn two_alias_checks_of_a_host_do_not_keep_each_other_critical() {
 
 #[tokio::test]
 async fn a_check_of_a_file_waits_for_its_service_and_stops_no_other() {
-    let (state, dir) = (OneState::with_host(), tempfile::tempdir().unwrap());
+    let (state, dir) = (TestCatalog::with_host(), tempfile::tempdir().unwrap());
     let check = |name: &str, of: &str| format!(r#"{{"check":{{"name":"{name}","service_id":"{of}","ttl":"1h"}}}}"#);
     std::fs::write(dir.path().join("a.json"), check("early", "later")).unwrap();
     std::fs::write(dir.path().join("b.json"), check("of-host", "")).unwrap();
-    let running = Running::start(&state, dir.path(), ScriptChecks::Off);
+    let running = TestAgent::start(&state, dir.path(), ScriptChecks::Off);
     until("the other check is there", || state.status("of-host").is_some()).await;
     let before = *state.index.lock().unwrap();
     running.agent.refresh(None).await;
@@ -312,10 +322,10 @@ async fn a_check_of_a_file_waits_for_its_service_and_stops_no_other() {
 
 #[tokio::test]
 async fn checks_of_a_file_return_with_their_service() {
-    let (state, dir) = (OneState::with_host(), tempfile::tempdir().unwrap());
+    let (state, dir) = (TestCatalog::with_host(), tempfile::tempdir().unwrap());
     let text = r#"{"check":{"id":"alone","name":"c","service_id":"web","ttl":"1h"},"service":{"name":"db","check":{"ttl":"1h"}}}"#;
     std::fs::write(dir.path().join("a.json"), text).unwrap();
-    let running = Running::start(&state, dir.path(), ScriptChecks::Off);
+    let running = TestAgent::start(&state, dir.path(), ScriptChecks::Off);
     let has = |id: &str| state.status(id).is_some();
     until("the service of the file is registered", || has("service:db")).await;
     for round in 1..=3 {
@@ -333,8 +343,8 @@ async fn checks_of_a_file_return_with_their_service() {
 
 #[tokio::test]
 async fn a_restart_does_not_prolong_a_ttl() {
-    let state = OneState::with_host();
-    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let state = TestCatalog::with_host();
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     for name in ["short", "long"] {
         let check = format!(r#"{{"Name":"{name}","TTL":"1h","Status":"passing"}}"#);
         running.agent.register_check(&CheckDefinition::parse(check.as_bytes()).unwrap()).await.unwrap();
@@ -346,7 +356,7 @@ async fn a_restart_does_not_prolong_a_ttl() {
     // The program has not reported for nearly an hour.
     *ends.get_mut("short").unwrap() -= 3_600_000 - 10;
     std::fs::write(&file, serde_json::to_vec(&ends).unwrap()).unwrap();
-    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     until("it expires", || state.status("short").unwrap().0 == CheckStatus::Critical).await;
     assert_eq!(state.status("long").unwrap().0, CheckStatus::Passing);
     running.stop().await;
@@ -354,8 +364,8 @@ async fn a_restart_does_not_prolong_a_ttl() {
 
 #[tokio::test]
 async fn checks_that_hang_do_not_delay_others() {
-    let state = OneState::with_host();
-    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let state = TestCatalog::with_host();
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap();
     let hangs = |n| format!(r#"{{"CheckID":"h{n}","HTTP":"http://{address}/","Interval":"1s","Timeout":"1h"}}"#);
@@ -374,7 +384,7 @@ async fn checks_that_hang_do_not_delay_others() {
 }
 
 /// Writes the check by which the leader reports whether the host is alive.
-async fn report_host(state: &OneState, status: CheckStatus) {
+async fn report_host(state: &TestCatalog, status: CheckStatus) {
     let serf = Check { id: SERF_HEALTH, name: "s", status, origin: Origin::Cluster, ..Check::default() };
     let node = Node { name: "n1", address: "10.0.0.1", ..Node::default() };
     let registration = Registration { node, checks: vec![serf], ..Registration::default() };
@@ -383,10 +393,10 @@ async fn report_host(state: &OneState, status: CheckStatus) {
 
 #[tokio::test]
 async fn after_a_start_all_checks_run_at_once() {
-    let state = OneState::with_host();
+    let state = TestCatalog::with_host();
     // No other test takes the closed port at this address.
     let server = tokio::net::TcpListener::bind("127.0.1.3:0").await.unwrap();
-    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     let all = |status| (0..8).all(|n| state.status(&format!("service:web{n}")).unwrap().0 == status);
     for n in 0..8 {
         let address = server.local_addr().unwrap();
@@ -398,26 +408,26 @@ async fn after_a_start_all_checks_run_at_once() {
     drop(server);
     // The state of a server does not show that it was silent.
     report_host(&state, CheckStatus::Passing).await;
-    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     until("they are critical", || all(CheckStatus::Critical)).await;
     running.stop().await;
 }
 
 #[tokio::test]
 async fn clients_cannot_register_the_check_of_the_member() {
-    let state = OneState::with_host();
+    let state = TestCatalog::with_host();
     report_host(&state, CheckStatus::Passing).await;
-    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     let web = service(r#"{"Name":"web","Check":{"CheckID":"SerfHealth","TTL":"1h"}}"#);
     let refused = running.agent.register_service(&web, false).await.unwrap_err();
-    assert!(matches!(refused, ChecksError::OfCluster { .. }), "{refused}");
+    assert!(matches!(refused, ChecksError::Reserved { .. }), "{refused}");
     running.stop().await;
 }
 
 #[tokio::test]
 async fn a_wrong_status_that_a_client_wrote_to_the_catalog_is_corrected() {
-    let state = OneState::with_host();
-    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let state = TestCatalog::with_host();
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     for (id, target) in [("ttl", r#""TTL":"10ms""#), ("alias", r#""AliasService":"none""#)] {
         let check = CheckDefinition::parse(format!(r#"{{"Name":"{id}",{target}}}"#).as_bytes()).unwrap();
         running.agent.register_check(&check).await.unwrap();
@@ -432,9 +442,9 @@ async fn a_wrong_status_that_a_client_wrote_to_the_catalog_is_corrected() {
 
 #[tokio::test]
 async fn a_check_has_to_pass_again_after_a_reboot_but_not_after_a_restart_or_an_upgrade() {
-    let state = OneState::with_host();
+    let state = TestCatalog::with_host();
     let file = state.dir.path().join("boot-id");
-    let start = || Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let start = || TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hangs = format!(r#""HTTP":"http://{}/","Interval":"1h","Timeout":"1h""#, silent.local_addr().unwrap());
     let running = start();
@@ -446,7 +456,7 @@ async fn a_check_has_to_pass_again_after_a_reboot_but_not_after_a_restart_or_an_
     let passing_after_start = async || {
         let running = start();
         running.agent.refresh(None).await;
-        let own = running.agent.own().await.unwrap();
+        let own = running.agent.own_rows().await.unwrap();
         running.stop().await;
         own.checks().unwrap().iter().filter(|row| row.value.status == CheckStatus::Passing).count()
     };
@@ -456,7 +466,7 @@ async fn a_check_has_to_pass_again_after_a_reboot_but_not_after_a_restart_or_an_
 
     std::fs::write(&file, "an earlier boot").unwrap();
     let running = start();
-    let reset = Some((CheckStatus::Critical, REBOOTED.to_owned()));
+    let reset = Some((CheckStatus::Critical, REBOOT_OUTPUT.to_owned()));
     until("both are critical", || state.status("ttl") == reset && state.status("hangs") == reset).await;
     running.agent.report("ttl", CheckStatus::Passing, "").await.unwrap();
     running.stop().await;

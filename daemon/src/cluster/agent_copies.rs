@@ -8,10 +8,10 @@ use crate::clock::Timestamp;
 use std::time::Duration;
 
 /// A process that is not heard for this time has probably ended. Heartbeats are sent every 2.5 seconds, and reported a second later.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
+pub(super) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Two processes that are heard for this long together run at the same time. The last heartbeat of a process that has ended may be reported
 /// up to two seconds after the first one of its successor.
-const TOGETHER: Duration = Duration::from_secs(3);
+const OVERLAP_THRESHOLD: Duration = Duration::from_secs(3);
 /// The most processes of one host that are compared. Further copies wait until these have ended.
 const PROCESSES_MAX: usize = 64;
 
@@ -26,36 +26,36 @@ pub struct AgentProcess {
 
 /// The processes that are heard in the name of one host.
 #[derive(Debug, Default)]
-pub(super) struct Processes(Vec<Heard>);
+pub(super) struct Processes(Vec<LiveProcess>);
 
 /// A process that is heard without interruption.
 #[derive(Debug)]
-struct Heard {
+struct LiveProcess {
     /// The process at the time `first`.
     process: AgentProcess,
     first: Timestamp,
     last: Timestamp,
 }
 
-impl Heard {
-    fn is_older_than(&self, other: &Heard) -> bool {
+impl LiveProcess {
+    fn is_older_than(&self, other: &LiveProcess) -> bool {
         self.first.plus(other.process.age) < other.first.plus(self.process.age)
     }
 
     /// Returns for how long both processes were heard.
-    fn together(&self, other: &Heard) -> Duration {
+    fn overlap(&self, other: &LiveProcess) -> Duration {
         self.last.min(other.last).since(self.first.max(other.first))
     }
 }
 
 impl Processes {
     /// Notes a heartbeat.
-    pub(super) fn hear(&mut self, process: AgentProcess, now: Timestamp) {
-        self.0.retain(|heard| now.since(heard.last) < SILENCE_MAX);
+    pub(super) fn record_heartbeat(&mut self, process: AgentProcess, now: Timestamp) {
+        self.0.retain(|heard| now.since(heard.last) < HEARTBEAT_TIMEOUT);
         let has_place = self.0.len() < PROCESSES_MAX;
         match self.0.iter_mut().find(|heard| heard.process.number == process.number) {
             Some(heard) => heard.last = now,
-            None if has_place => self.0.push(Heard { process, first: now, last: now }),
+            None if has_place => self.0.push(LiveProcess { process, first: now, last: now }),
             None => {}
         }
     }
@@ -63,7 +63,7 @@ impl Processes {
     /// Returns the processes that were heard since this time, with their present age.
     pub(super) fn heard_since(&self, since: Timestamp, now: Timestamp) -> Vec<AgentProcess> {
         let heard = self.0.iter().filter(|heard| heard.last >= since);
-        let present = |Heard { process, first, .. }: &Heard| AgentProcess {
+        let present = |LiveProcess { process, first, .. }: &LiveProcess| AgentProcess {
             number: process.number,
             age: process.age.saturating_add(now.since(*first)),
         };
@@ -77,14 +77,16 @@ impl Processes {
 
     /// Returns the numbers of the processes that run on copies.
     pub(super) fn copies(&self) -> Vec<u64> {
-        let is_copy =
-            |heard: &&Heard| self.0.iter().any(|other| other.is_older_than(heard) && other.together(heard) >= TOGETHER);
+        let is_copy = |heard: &&LiveProcess| {
+            self.0.iter().any(|other| other.is_older_than(heard) && other.overlap(heard) >= OVERLAP_THRESHOLD)
+        };
         self.0.iter().filter(is_copy).map(|heard| heard.process.number).collect()
     }
 
     /// Returns the number of the process that started first, if several were heard lately. The others may run on copies.
-    pub(super) fn first(&self, now: Timestamp) -> Option<u64> {
-        let lately: Vec<&Heard> = self.0.iter().filter(|heard| now.since(heard.last) < SILENCE_MAX).collect();
+    pub(super) fn oldest(&self, now: Timestamp) -> Option<u64> {
+        let lately: Vec<&LiveProcess> =
+            self.0.iter().filter(|heard| now.since(heard.last) < HEARTBEAT_TIMEOUT).collect();
         let first = lately.iter().find(|heard| !lately.iter().any(|other| other.is_older_than(heard)))?;
         (lately.len() > 1).then_some(first.process.number)
     }
@@ -102,7 +104,8 @@ mod tests {
         let mut processes = Processes::default();
         for (second, number, started) in heartbeats {
             let now = Timestamp::from_start(Duration::from_secs(1_000 + second));
-            processes.hear(AgentProcess { number: *number, age: Duration::from_secs(second - started) }, now);
+            processes
+                .record_heartbeat(AgentProcess { number: *number, age: Duration::from_secs(second - started) }, now);
         }
         processes.copies()
     }
@@ -145,12 +148,12 @@ mod tests {
         let at = |second| Timestamp::from_start(Duration::from_secs(second));
         let process = |number, age| AgentProcess { number, age: Duration::from_secs(age) };
         let mut processes = Processes::default();
-        processes.hear(process(1, 60), at(100));
-        assert_eq!(processes.first(at(100)), None, "no other process was heard");
-        processes.hear(process(2, 0), at(102));
-        assert_eq!(processes.first(at(104)), Some(1));
-        processes.hear(process(2, 2), at(104));
-        assert_eq!(processes.first(at(105)), None, "the first process has ended");
+        processes.record_heartbeat(process(1, 60), at(100));
+        assert_eq!(processes.oldest(at(100)), None, "no other process was heard");
+        processes.record_heartbeat(process(2, 0), at(102));
+        assert_eq!(processes.oldest(at(104)), Some(1));
+        processes.record_heartbeat(process(2, 2), at(104));
+        assert_eq!(processes.oldest(at(105)), None, "the first process has ended");
     }
 
     #[test]
@@ -158,8 +161,8 @@ mod tests {
         let at = |second| Timestamp::from_start(Duration::from_secs(second));
         let aged = |seconds| AgentProcess { number: 7, age: Duration::from_secs(seconds) };
         let mut processes = Processes::default();
-        processes.hear(aged(100), at(10));
-        processes.hear(aged(102), at(12));
+        processes.record_heartbeat(aged(100), at(10));
+        processes.record_heartbeat(aged(102), at(12));
         assert_eq!(processes.heard_since(at(11), at(13)), [aged(103)]);
         assert!(processes.heard_since(at(13), at(13)).is_empty());
     }

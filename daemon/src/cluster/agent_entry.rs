@@ -1,9 +1,9 @@
 //! Joins a host to a cluster without making it a member: its agent uses the servers of the cluster. The host keeps one file, which has the
 //! private key by which the cluster knows it.
 
-use super::datacenter::ToldDatacenter;
-use super::enrol::{self, Answer, Applicant, RefusalCode};
-use super::entry::{JoinParameters, NO_CONTACT, PAUSE_MAX, PAUSE_MIN, WISH};
+use super::datacenter::ReportedDatacenter;
+use super::enrol::{self, Applicant, JoinOutcome, RefusalCode};
+use super::entry::{JOIN_TIMEOUT, JoinParameters, NO_CONTACT, RETRY_DELAY_MAX, RETRY_DELAY_MIN};
 use super::entry_requests::EnterError;
 use super::identity::IdentityFiles;
 use super::token::{Purpose, Token};
@@ -102,7 +102,7 @@ struct Candidate<'t> {
     token: &'t Token,
     /// The key of the cluster's CA, according to the token.
     pin: [u8; 32],
-    me: Applicant,
+    applicant: Applicant,
 }
 
 /// The results of one round of requests.
@@ -110,12 +110,12 @@ struct Candidate<'t> {
 struct Round {
     refused: Option<(RefusalCode, String)>,
     /// The reason why the last contact point did not decide.
-    missed: Option<String>,
+    last_error: Option<String>,
 }
 
 /// Asks the addresses in the token once. The caller stores the identity.
-pub async fn join_at_once(token: &Token, name: &str, data_dir: &Path) -> Result<AgentIdentity, EnterError> {
-    Candidate::new(token, name, data_dir)?.ask_all(token.contacts()).await.map_err(Round::error)
+pub async fn try_join(token: &Token, name: &str, data_dir: &Path) -> Result<AgentIdentity, EnterError> {
+    Candidate::new(token, name, data_dir)?.try_contacts(token.contacts()).await.map_err(Round::error)
 }
 
 /// Lets a host join again that has lost its servers, under the same key. `found`: addresses to ask after those of the token.
@@ -126,35 +126,35 @@ pub async fn join_again(
 ) -> Result<AgentIdentity, EnterError> {
     let key = KeyPair::from_pem(&identity.key_pem).map_err(|error| EnterError::Failed { why: chain(&error) })?;
     let contacts: Vec<String> = token.contacts().iter().cloned().chain(found).collect();
-    Candidate::with_key(token, &identity.name, key)?.ask_all(&contacts).await.map_err(Round::error)
+    Candidate::with_key(token, &identity.name, key)?.try_contacts(&contacts).await.map_err(Round::error)
 }
 
 /// Asks the addresses in `via`, those of the token and those that discovery finds, until one admits this host. If an operator waits, a refusal
 /// or a long silence is reported instead of retried. The caller stores the identity.
-pub async fn join(way: &JoinParameters<'_>, name: &str, data_dir: &Path) -> Result<AgentIdentity, EnterError> {
-    let JoinParameters { token, via, discovery, wished, .. } = way;
+pub async fn join(parameters: &JoinParameters<'_>, name: &str, data_dir: &Path) -> Result<AgentIdentity, EnterError> {
+    let JoinParameters { token, via, discovery, is_interactive, .. } = parameters;
     let candidate = Candidate::new(token, name, data_dir)?;
     let started = Instant::now();
-    let (mut pause, mut told) = (PAUSE_MIN, None);
+    let (mut pause, mut reported) = (RETRY_DELAY_MIN, None);
     loop {
         let found = discovery.round().await.into_iter().map(|point| point.address);
         let contacts: Vec<String> = via.iter().chain(token.contacts()).cloned().chain(found).collect();
-        let round = match candidate.ask_all(&contacts).await {
+        let round = match candidate.try_contacts(&contacts).await {
             Ok(identity) => return Ok(identity),
             Err(round) => round,
         };
-        let is_final = round.refused.as_ref().is_some_and(|(code, _)| *code != RefusalCode::NotNow);
+        let is_final = round.refused.as_ref().is_some_and(|(code, _)| *code != RefusalCode::TryLater);
         let error = round.error();
-        if *wished && (is_final || started.elapsed() >= WISH) {
+        if *is_interactive && (is_final || started.elapsed() >= JOIN_TIMEOUT) {
             return Err(error);
         }
-        if told.as_ref() != Some(&error) {
+        if reported.as_ref() != Some(&error) {
             tracing::warn!(%error, "the agent of this host has not joined its cluster yet; it tries again");
-            way.report(&format!("joining with a token; {error}"));
-            told = Some(error);
+            parameters.report(&format!("joining with a token; {error}"));
+            reported = Some(error);
         }
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        pause = (pause * 2).min(RETRY_DELAY_MAX);
     }
 }
 
@@ -172,20 +172,25 @@ impl Candidate<'_> {
         };
         let (name, rpc, http) = (name.to_owned(), String::new(), String::new());
         // An agent with another name is admitted and warns, because servers decide about permissions and DNS names.
-        let datacenter = ToldDatacenter(None);
-        let me = Applicant { name, rpc, http, former: false, understands: SupportedVersions::OWN, datacenter, key };
-        Ok(Candidate { token, pin, me })
+        let datacenter = ReportedDatacenter(None);
+        let applicant =
+            Applicant { name, rpc, http, wants_to_form: false, versions: SupportedVersions::OWN, datacenter, key };
+        Ok(Candidate { token, pin, applicant })
     }
 
     /// Returns the identity of this host if one of these addresses admits it.
-    async fn ask_all(&self, contacts: &[String]) -> Result<AgentIdentity, Round> {
+    async fn try_contacts(&self, contacts: &[String]) -> Result<AgentIdentity, Round> {
         let mut round = Round::default();
         for contact in contacts {
-            match enrol::join(self.token, contact, &self.me).await {
-                Ok(Answer::AgentAdmitted { cluster_id, contacts: servers, datacenter: ToldDatacenter(datacenter) }) => {
+            match enrol::join(self.token, contact, &self.applicant).await {
+                Ok(JoinOutcome::AgentAdmitted {
+                    cluster_id,
+                    contacts: servers,
+                    datacenter: ReportedDatacenter(datacenter),
+                }) => {
                     let cluster = uuid::Uuid::from_bytes(cluster_id);
                     tracing::info!(%cluster, "the cluster admitted the agent of this host");
-                    let (name, key_pem) = (self.me.name.clone(), self.me.key.serialize_pem());
+                    let (name, key_pem) = (self.applicant.name.clone(), self.applicant.key.serialize_pem());
                     return Ok(AgentIdentity {
                         cluster_id,
                         name,
@@ -196,12 +201,14 @@ impl Candidate<'_> {
                         datacenter,
                     });
                 }
-                Ok(Answer::Refused { code, why }) => round.refused = Some((code, why)),
-                Ok(Answer::NotLeader { .. }) => round.missed = Some("the cluster has no leader at present".to_owned()),
-                Ok(Answer::NotMember { .. } | Answer::Admitted(_)) => {
-                    round.missed = Some(format!("{contact} does not belong to the cluster of the token"));
+                Ok(JoinOutcome::Refused { code, why }) => round.refused = Some((code, why)),
+                Ok(JoinOutcome::NotLeader { .. }) => {
+                    round.last_error = Some("the cluster has no leader at present".to_owned())
                 }
-                Err(error) => round.missed = Some(chain(&error)),
+                Ok(JoinOutcome::NotMember { .. } | JoinOutcome::Admitted(_)) => {
+                    round.last_error = Some(format!("{contact} does not belong to the cluster of the token"));
+                }
+                Err(error) => round.last_error = Some(chain(&error)),
             }
         }
         Err(round)
@@ -212,7 +219,7 @@ impl Round {
     fn error(self) -> EnterError {
         match self.refused {
             Some((_, why)) => EnterError::Refused { why: format!("this host was not admitted to the cluster: {why}") },
-            None => EnterError::Unreachable { why: self.missed.unwrap_or_else(|| NO_CONTACT.to_owned()) },
+            None => EnterError::Unreachable { why: self.last_error.unwrap_or_else(|| NO_CONTACT.to_owned()) },
         }
     }
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 /// Number of failed attempts that an origin may make at once.
 const BURST: u32 = 10;
 /// Time after which one failed attempt is forgotten.
-const FORGET_ONE: Duration = Duration::from_secs(6);
+const DECAY_INTERVAL: Duration = Duration::from_secs(6);
 /// Number of origins that are remembered. Beyond it, those with the fewest failures are forgotten.
 const ORIGINS_MAX: usize = 4096;
 
 /// Failed attempts by origin: an address, or an address with further details.
 #[derive(Debug)]
 pub struct Attempts<O> {
-    failed: HashMap<O, Failed>,
+    failed: HashMap<O, FailureCount>,
 }
 
 impl<O> Default for Attempts<O> {
@@ -25,18 +25,18 @@ impl<O> Default for Attempts<O> {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Failed {
+struct FailureCount {
     count: u32,
     since: Timestamp,
 }
 
-impl Failed {
-    fn at(self, now: Timestamp) -> Failed {
-        let forgotten = now.since(self.since).as_nanos() / FORGET_ONE.as_nanos();
+impl FailureCount {
+    fn decayed(self, now: Timestamp) -> FailureCount {
+        let forgotten = now.since(self.since).as_nanos() / DECAY_INTERVAL.as_nanos();
         let forgotten = u32::try_from(forgotten).unwrap_or(u32::MAX);
         match self.count.checked_sub(forgotten) {
-            None | Some(0) => Failed { count: 0, since: now },
-            Some(count) => Failed { count, since: self.since.plus(FORGET_ONE * forgotten) },
+            None | Some(0) => FailureCount { count: 0, since: now },
+            Some(count) => FailureCount { count, since: self.since.plus(DECAY_INTERVAL * forgotten) },
         }
     }
 }
@@ -44,23 +44,23 @@ impl Failed {
 impl<O: Eq + Hash> Attempts<O> {
     /// Returns whether this origin may try again.
     pub fn may_try(&self, from: &O, now: Timestamp) -> bool {
-        self.failed.get(from).is_none_or(|failed| failed.at(now).count < BURST)
+        self.failed.get(from).is_none_or(|failed| failed.decayed(now).count < BURST)
     }
 
     /// Records a failed attempt. Returns whether the origin must wait from now on.
     pub fn failed(&mut self, from: O, now: Timestamp) -> bool {
         if self.failed.len() >= ORIGINS_MAX && !self.failed.contains_key(&from) {
-            self.forget(now);
+            self.evict(now);
         }
-        let before = self.failed.get(&from).map_or(Failed { count: 0, since: now }, |failed| failed.at(now));
+        let before = self.failed.get(&from).map_or(FailureCount { count: 0, since: now }, |failed| failed.decayed(now));
         let count = before.count.saturating_add(1).min(BURST);
-        self.failed.insert(from, Failed { count, ..before });
+        self.failed.insert(from, FailureCount { count, ..before });
         count == BURST && before.count < BURST
     }
 
-    fn forget(&mut self, now: Timestamp) {
+    fn evict(&mut self, now: Timestamp) {
         for threshold in 0..=BURST {
-            self.failed.retain(|_, failed| failed.at(now).count > threshold);
+            self.failed.retain(|_, failed| failed.decayed(now).count > threshold);
             if self.failed.len() < ORIGINS_MAX {
                 return;
             }
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_is_wrong_too_often_waits_and_others_do_not() {
+    fn only_an_address_with_many_failures_is_throttled() {
         let (bad, good) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
         let mut attempts = Attempts::default();
         let tried = (0..1000).filter(|_| {

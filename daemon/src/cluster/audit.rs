@@ -27,26 +27,26 @@ use tokio_util::sync::CancellationToken;
 /// Number of rows that wait to be written, which is impossible without a leader.
 const QUEUE_MAX: usize = 1024;
 /// Pause between two tries to write, and between two sums of events without a row.
-const PAUSE: Duration = Duration::from_secs(1);
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for the one attempt to write the remaining rows when the node stops.
-const LAST_TRY: Duration = Duration::from_secs(1);
+const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The outcome of a successful event.
-const PERMITTED: &str = "ok";
+const OUTCOME_OK: &str = "ok";
 /// Separates the address of a client from the node that received its request.
-const ON: &str = " on ";
+const NODE_SEPARATOR: &str = " on ";
 
 /// Returns the origin of an event for its row: the client's address, and the node that received the request. Both are in
 /// one text, because rows have no separate field for the node that earlier releases could read.
 pub fn origin(from: &str, node: &str) -> String {
-    format!("{from}{ON}{node}").trim_start().to_owned()
+    format!("{from}{NODE_SEPARATOR}{node}").trim_start().to_owned()
 }
 
 /// Splits such a text into the address and the node. Rows of earlier releases name no node; it is empty for them.
 pub fn split_origin(text: &str) -> (&str, &str) {
-    let (from, node) = match text.strip_prefix(ON.trim_start()) {
+    let (from, node) = match text.strip_prefix(NODE_SEPARATOR.trim_start()) {
         Some(node) => ("", node),
-        None => text.rsplit_once(ON).unwrap_or((text, "")),
+        None => text.rsplit_once(NODE_SEPARATOR).unwrap_or((text, "")),
     };
     if is_node_name(node) { (from, node) } else { (text, "") }
 }
@@ -109,9 +109,9 @@ struct Queue {
     /// Refused requests of API clients, and refused attempts to join.
     denied: Repeats,
     /// Refused connections. They have a limit of their own, so that they do not hide refused attempts to join.
-    turned_away: Repeats,
+    peer_rejected: Repeats,
     /// Failed logins, which are only logged.
-    not_logged_in: Repeats,
+    login_failed: Repeats,
     /// Operations that programs repeat all day.
     routine: FirstOfDay,
     /// Number of events that were dropped because the queue was full, since the last sum.
@@ -128,7 +128,7 @@ struct Row {
 
 impl Refusal {
     /// Returns one word for metrics and log searches.
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         self.metric().word()
     }
 
@@ -161,7 +161,7 @@ impl Audit {
 
     /// Records that a request of an API client was refused, or that the client disconnected before the response. The first attempts get
     /// rows, and the others are counted.
-    pub fn attempted(&self, event: Event) {
+    pub fn record_attempt(&self, event: Event) {
         if event.outcome == Outcome::Done || self.lock().denied.has_row(&event, "") {
             self.event(event);
         } else {
@@ -170,7 +170,7 @@ impl Audit {
     }
 
     /// Records a successful operation that programs repeat all day. The first one of each client and topic in a day gets a row.
-    pub fn routine(&self, event: Event, topic: String) {
+    pub fn record_routine(&self, event: Event, topic: String) {
         let has_row = self.lock().routine.has_row(&event, topic, self.shared.clock.now());
         if has_row {
             self.event(event);
@@ -178,12 +178,12 @@ impl Audit {
     }
 
     /// Logs an event without a row, because the command that caused it writes its own: events of tokens.
-    pub fn logged(&self, event: &Event) {
+    pub fn log_only(&self, event: &Event) {
         log(event);
     }
 
     /// Records that this node formed the cluster. `by` is the client that requested it; `None`: the configuration did.
-    pub fn formed(&self, cluster_id: [u8; 16], by: Option<Requester>) {
+    pub fn cluster_formed(&self, cluster_id: [u8; 16], by: Option<Requester>) {
         let by = by.unwrap_or_else(|| Requester {
             who: "configuration".to_owned(),
             from: String::new(),
@@ -195,7 +195,7 @@ impl Audit {
     }
 
     /// Records that a node joined. `by` describes what admitted it. The node id of an agent is 0.
-    pub fn granted(&self, from: &str, name: &str, by: &str, node_id: u64) {
+    pub fn join_granted(&self, from: &str, name: &str, by: &str, node_id: u64) {
         self.shared.metrics.join(JoinMetric::Granted);
         let (who, from) = (name.to_owned(), from.to_owned());
         let what = if node_id == 0 { format!("agent {by}") } else { format!("node {node_id} {by}") };
@@ -203,12 +203,12 @@ impl Audit {
     }
 
     /// Records that an unknown client tried to join. Every attempt is counted, and the first ones are logged.
-    pub fn refused(&self, from: &str, name: &str, token: Option<TokenId>, why: Refusal) {
+    pub fn join_refused(&self, from: &str, name: &str, token: Option<TokenId>, why: Refusal) {
         self.shared.metrics.join(why.metric());
-        let (who, from, outcome) = (name.to_owned(), from.to_owned(), Outcome::Refused(why.word().to_owned()));
+        let (who, from, outcome) = (name.to_owned(), from.to_owned(), Outcome::Refused(why.label().to_owned()));
         let event = Event { event: event::JOIN, who, from, what: by_token(token), outcome };
         // A host with an old token tries again and again.
-        let has_row = self.lock().denied.has_row(&event, why.word());
+        let has_row = self.lock().denied.has_row(&event, why.label());
         if has_row {
             self.event(event);
         } else {
@@ -217,20 +217,20 @@ impl Audit {
     }
 
     /// Records that a connection to the peer port was refused. The first ones are logged; the node's own metrics count all.
-    pub fn turned_away(&self, from: &str, why: &str) {
+    pub fn peer_rejected(&self, from: &str, why: &str) {
         let (who, from, outcome) = (String::new(), from.to_owned(), Outcome::Refused(why.to_owned()));
         let event = Event { event: event::PEER_REFUSED, who, from, what: "connection".to_owned(), outcome };
-        let has_row = self.lock().turned_away.has_row(&event, why);
+        let has_row = self.lock().peer_rejected.has_row(&event, why);
         if has_row {
             self.event(event);
         }
     }
 
     /// Records that an unknown client failed to log in, or to get a signed token. The first attempts are logged; metrics count all.
-    pub fn not_logged_in(&self, event: &'static str, from: &str, what: &str, why: &str) {
+    pub fn login_failed(&self, event: &'static str, from: &str, what: &str, why: &str) {
         let (from, what, outcome) = (from.to_owned(), what.to_owned(), Outcome::Refused(why.to_owned()));
         let event = Event { event, who: String::new(), from, what, outcome };
-        let is_logged = self.lock().not_logged_in.has_row(&event, &event.what);
+        let is_logged = self.lock().login_failed.has_row(&event, &event.what);
         if is_logged {
             log(&event);
         }
@@ -248,20 +248,20 @@ impl Audit {
                     second.into_iter().for_each(|second| self.event(duplicate_process(second)));
                 }
                 // Also wakes up without a new event, to log the sums.
-                () = tokio::time::sleep(PAUSE) => {}
+                () = tokio::time::sleep(WRITE_INTERVAL) => {}
                 () = stop.cancelled() => break,
             }
-            self.sum_up();
+            self.summarize();
             // A write that is given up may still succeed. In that case the last try writes its rows twice.
             let Some(written) = stop.run_until_cancelled(self.write(&consensus)).await else { break };
             if let Err(error) = written {
                 tracing::debug!(%error, "the audit cannot be written; the node tries again");
                 self.shared.wake.notify_one();
-                stop.run_until_cancelled(tokio::time::sleep(PAUSE)).await;
+                stop.run_until_cancelled(tokio::time::sleep(WRITE_INTERVAL)).await;
             }
         }
-        self.sum_up();
-        let written = tokio::time::timeout(LAST_TRY, self.write(&consensus)).await;
+        self.summarize();
+        let written = tokio::time::timeout(FINAL_WRITE_TIMEOUT, self.write(&consensus)).await;
         let left = self.lock().rows.len();
         if left > 0 {
             tracing::warn!(
@@ -284,8 +284,8 @@ impl Audit {
                 return Ok(());
             }
             let taken = rows.len();
-            let rows = repeats::within_share(consensus, rows, self.shared.clock.wall().as_millis());
-            let origins: Vec<String> = rows.iter().map(|row| origin(short(&row.event.from), node)).collect();
+            let rows = repeats::within_quota(consensus, rows, self.shared.clock.wall().as_millis());
+            let origins: Vec<String> = rows.iter().map(|row| origin(truncated(&row.event.from), node)).collect();
             let events: Vec<AuditEvent<'_>> =
                 rows.iter().zip(&origins).map(|(row, origin)| row.to_state(origin)).collect();
             let written = if events.is_empty() { Ok(()) } else { consensus.propose(&events).await.map(drop) };
@@ -304,12 +304,12 @@ impl Audit {
     }
 
     /// Reports the numbers of events without a row, if there are any.
-    fn sum_up(&self) {
+    fn summarize(&self) {
         let mut queue = self.lock();
         let lost = std::mem::take(&mut queue.lost);
         let now = self.shared.clock.now();
-        let (denied, turned_away) = (queue.denied.sums(now), queue.turned_away.sums(now));
-        let not_logged_in = queue.not_logged_in.sums(now);
+        let (denied, turned_away) = (queue.denied.summaries(now), queue.peer_rejected.summaries(now));
+        let not_logged_in = queue.login_failed.summaries(now);
         drop(queue);
         denied.into_iter().chain(turned_away).for_each(|event| self.event(event));
         not_logged_in.iter().for_each(log);
@@ -343,7 +343,7 @@ impl Audit {
 impl Outcome {
     fn text(&self) -> String {
         match self {
-            Outcome::Done => PERMITTED.to_owned(),
+            Outcome::Done => OUTCOME_OK.to_owned(),
             Outcome::Refused(why) => format!("refused: {why}"),
             Outcome::Unknown(why) => format!("unknown: {why}"),
         }
@@ -355,11 +355,11 @@ impl Row {
         let Event { event, who, from: _, what, outcome: _ } = &self.event;
         AuditEvent {
             time_ms: self.time_ms,
-            event: short(event),
-            who: short(who),
-            from: short(origin),
-            what: short(what),
-            outcome: short(&self.outcome),
+            event: truncated(event),
+            who: truncated(who),
+            from: truncated(origin),
+            what: truncated(what),
+            outcome: truncated(&self.outcome),
         }
     }
 }
@@ -374,7 +374,7 @@ pub(super) fn by_token(token: Option<TokenId>) -> String {
 }
 
 /// Shortens a text from an unknown client, because the state rejects longer ones.
-fn short(text: &str) -> &str {
+fn truncated(text: &str) -> &str {
     let end = (0..=text.len().min(AUDIT_TEXT_BYTES_MAX)).rev().find(|end| text.is_char_boundary(*end));
     &text[..end.unwrap_or(0)]
 }
@@ -383,7 +383,7 @@ fn short(text: &str) -> &str {
 fn log(event: &Event) {
     let Event { event, who, from, what, outcome } = event;
     match outcome {
-        Outcome::Done => tracing::info!(event, who, from, what, outcome = PERMITTED, "audit"),
+        Outcome::Done => tracing::info!(event, who, from, what, outcome = OUTCOME_OK, "audit"),
         Outcome::Refused(_) | Outcome::Unknown(_) => {
             tracing::warn!(event, who, from, what, outcome = outcome.text(), "audit")
         }
@@ -406,13 +406,13 @@ mod tests {
     }
 
     #[test]
-    fn of_a_thousand_guesses_a_few_are_listed_and_all_are_counted() {
+    fn few_failed_joins_get_rows_and_all_are_counted() {
         let (audit, metrics) = audit();
         for _ in 0..1000 {
-            audit.refused("10.0.0.9:1", "stranger", TokenId::parse("abcdefg2"), Refusal::BadProof);
+            audit.join_refused("10.0.0.9:1", "stranger", TokenId::parse("abcdefg2"), Refusal::BadProof);
         }
-        let told = audit.lock().rows.len();
-        assert_eq!(told, 3, "as for other attempts of one client");
+        let reported = audit.lock().rows.len();
+        assert_eq!(reported, 3, "as for other attempts of one client");
         let suppressed = 997;
         let text = metrics.encode();
         assert!(
@@ -424,9 +424,9 @@ mod tests {
             "{text}"
         );
         let row = audit.lock().rows[0].clone();
-        let told = row.to_state(&row.event.from);
-        assert_eq!((told.event, told.who, told.what), ("join", "stranger", "token abcdefg2"));
-        assert_eq!((told.from, told.outcome), ("10.0.0.9:1", "refused: bad_proof"));
+        let reported = row.to_state(&row.event.from);
+        assert_eq!((reported.event, reported.who, reported.what), ("join", "stranger", "token abcdefg2"));
+        assert_eq!((reported.from, reported.outcome), ("10.0.0.9:1", "refused: bad_proof"));
     }
 
     /// Log searches and alerts depend on this format.
@@ -441,21 +441,21 @@ mod tests {
         let json = tracing_subscriber::fmt().json().without_time().with_writer(writer).finish();
         tracing::subscriber::with_default(json, || {
             let (audit, _) = audit();
-            audit.granted("10.0.0.1:1", "n4", "token abcdefg2", 9);
-            audit.refused("10.0.0.9:1", "n5", None, Refusal::Token(JoinTokenRefusal::Expired));
+            audit.join_granted("10.0.0.1:1", "n4", "token abcdefg2", 9);
+            audit.join_refused("10.0.0.9:1", "n5", None, Refusal::Token(JoinTokenRefusal::Expired));
         });
         let lines = String::from_utf8(lines.lock().unwrap().clone()).unwrap();
-        let told: Vec<serde_json::Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        let reported: Vec<serde_json::Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let expected = [
             ("INFO", "n4", "10.0.0.1:1", "node 9 token abcdefg2", "ok"),
             ("WARN", "n5", "10.0.0.9:1", "", "refused: expired"),
         ];
-        assert_eq!(told.len(), expected.len(), "{lines}");
-        for (told, (level, who, from, what, outcome)) in told.iter().zip(expected) {
+        assert_eq!(reported.len(), expected.len(), "{lines}");
+        for (reported, (level, who, from, what, outcome)) in reported.iter().zip(expected) {
             let fields = serde_json::json!({
                 "message": "audit", "event": "join", "who": who, "from": from, "what": what, "outcome": outcome,
             });
-            assert_eq!((&told["level"], &told["fields"]), (&level.into(), &fields));
+            assert_eq!((&reported["level"], &reported["fields"]), (&level.into(), &fields));
         }
     }
 
@@ -476,14 +476,14 @@ mod tests {
     fn refused_connections_have_rows_by_reason_and_do_not_hide_refused_attempts_to_join() {
         let (audit, _) = audit();
         for why in ["certificate", "handshake"] {
-            (0..1000).for_each(|_| audit.turned_away("10.0.0.9", why));
+            (0..1000).for_each(|_| audit.peer_rejected("10.0.0.9", why));
         }
         for client in 0..100 {
-            audit.turned_away(&format!("10.0.1.{client}"), "certificate");
+            audit.peer_rejected(&format!("10.0.1.{client}"), "certificate");
         }
         let before = audit.lock().rows.len();
         assert_eq!(before, 2 * 3 + 30);
-        audit.refused("10.0.0.9:1", "stranger", None, Refusal::BadProof);
+        audit.join_refused("10.0.0.9:1", "stranger", None, Refusal::BadProof);
         assert_eq!(audit.lock().rows.len(), before + 1);
     }
 
@@ -496,21 +496,21 @@ mod tests {
         assert_eq!(audit.lock().rows.len(), QUEUE_MAX);
         assert!(metrics.encode().contains("konsul_audit_lost_total{cluster=\"c\",node=\"n\"} 5"));
         audit.lock().rows.clear();
-        audit.sum_up();
+        audit.summarize();
         let rows: Vec<String> = audit.lock().rows.iter().map(|row| row.event.what.clone()).collect();
         assert_eq!(rows, ["and 5 more events while the audit could not be written"]);
     }
 
     #[test]
     fn a_long_text_of_an_unknown_node_is_cut_between_characters() {
-        let row = Row { time_ms: 1, event: event(&"é".repeat(400)), outcome: PERMITTED.to_owned() };
+        let row = Row { time_ms: 1, event: event(&"é".repeat(400)), outcome: OUTCOME_OK.to_owned() };
         assert_eq!(row.to_state("").what.len(), 512);
         let row = Row { event: event(&format!("x{}", "é".repeat(400))), ..row };
         assert_eq!(row.to_state("").what.len(), 511);
     }
 
     #[test]
-    fn a_row_names_the_node_in_a_text_that_earlier_releases_show_as_it_is() {
+    fn the_origin_of_a_row_stays_readable_for_earlier_releases() {
         let table = [
             (("10.0.0.9:555", "n2"), "10.0.0.9:555 on n2"),
             (("admin socket", "n2.example"), "admin socket on n2.example"),

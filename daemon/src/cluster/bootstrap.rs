@@ -5,9 +5,9 @@
 //! not to form one. A node that lost its data and cannot reach its cluster therefore never forms a second one: any majority of
 //! the peers contains a node that knows the first.
 
-use super::datacenter::ToldDatacenter;
+use super::datacenter::ReportedDatacenter;
 use super::founding_promise::FoundingPromise;
-use super::join::{JoinAnswer, JoinRequest};
+use super::join::{JoinRequest, JoinResponse};
 use crate::peer::Pool;
 use crate::raft::SupportedVersions;
 use crate::storage::Identity;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// Whether this node may form a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Former {
+pub enum MayForm {
     /// This is the only configured node.
     Alone,
     /// This is the node among its peers that may form the cluster.
@@ -30,47 +30,47 @@ pub enum Former {
 #[derive(Debug, Clone)]
 pub struct NewNode {
     pub name: String,
-    pub wished: u64,
+    pub preferred_id: u64,
     pub rpc: String,
     pub http: String,
     /// Addresses of the other configured nodes.
     pub others: Vec<String>,
-    pub former: Former,
+    pub may_form: MayForm,
     /// The name of the datacenter in its configuration.
-    pub datacenter: ToldDatacenter,
+    pub datacenter: ReportedDatacenter,
 }
 
 /// Time limit for one request. The leader writes a log entry and a membership change for it.
-const ASK: Duration = Duration::from_secs(15);
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Number of redirections to a leader that are followed in a row.
 const HOPS_MAX: usize = 3;
 
 /// Returns the identity of this node, either as a member that an existing cluster admitted or as the first member of a new one, and the
 /// name of the datacenter that it was told. Tries until that succeeds or the future is dropped.
-pub async fn begin(seat: &NewNode, pool: &Pool, promise: &FoundingPromise) -> (Identity, ToldDatacenter) {
-    if seat.former == Former::Alone {
-        return (form(seat), ToldDatacenter(None));
+pub async fn join_or_form(seat: &NewNode, pool: &Pool, promise: &FoundingPromise) -> (Identity, ReportedDatacenter) {
+    if seat.may_form == MayForm::Alone {
+        return (form(seat), ReportedDatacenter(None));
     }
-    let mut pause = PAUSE_MIN;
-    let mut told = None;
+    let mut pause = RETRY_DELAY_MIN;
+    let mut reported = None;
     loop {
         let mut promised = 0;
         let mut reached = 0;
         for address in &seat.others {
-            match ask(seat, pool, address).await {
-                Some(JoinAnswer::Granted { cluster_id, epoch, node_id, datacenter, .. }) => {
+            match request_join(seat, pool, address).await {
+                Some(JoinResponse::Granted { cluster_id, epoch, node_id, datacenter, .. }) => {
                     tracing::info!(node = node_id, via = %address, "joined the cluster");
                     let identity = Identity { cluster_id, node_id, name: seat.name.clone(), is_founder: false, epoch };
                     return (identity, datacenter);
                 }
-                Some(JoinAnswer::NotMember { promised: given }) => {
+                Some(JoinResponse::NotMember { promised: given }) => {
                     reached += 1;
                     promised += usize::from(given);
                 }
-                Some(JoinAnswer::NotLeader { .. }) => reached += 1,
-                Some(JoinAnswer::Refused { why }) => {
+                Some(JoinResponse::NotLeader { .. }) => reached += 1,
+                Some(JoinResponse::Refused { why }) => {
                     reached += 1;
                     tracing::warn!(via = %address, %why, "not admitted");
                 }
@@ -78,55 +78,55 @@ pub async fn begin(seat: &NewNode, pool: &Pool, promise: &FoundingPromise) -> (I
             }
         }
         let agreed = promised + 1 >= majority(seat.others.len() + 1);
-        if seat.former == Former::Yes && agreed && promise.give(&seat.name) {
-            return (form(seat), ToldDatacenter(None));
+        if seat.may_form == MayForm::Yes && agreed && promise.give(&seat.name) {
+            return (form(seat), ReportedDatacenter(None));
         }
-        if told != Some(reached) {
-            let (of, former) = (seat.others.len(), seat.former == Former::Yes);
+        if reported != Some(reached) {
+            let (of, former) = (seat.others.len(), seat.may_form == MayForm::Yes);
             tracing::info!(reached, of, former, "no cluster found yet: waiting for a majority of the peers");
-            told = Some(reached);
+            reported = Some(reached);
         }
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        pause = (pause * 2).min(RETRY_DELAY_MAX);
     }
 }
 
 fn form(seat: &NewNode) -> Identity {
     let cluster_id = uuid::Uuid::new_v4().into_bytes();
-    let node_id = if seat.wished == 0 { 1 } else { seat.wished };
+    let node_id = if seat.preferred_id == 0 { 1 } else { seat.preferred_id };
     tracing::info!(node = node_id, cluster = %uuid::Uuid::from_bytes(cluster_id), "forming a new cluster");
     Identity { cluster_id, node_id, name: seat.name.clone(), is_founder: true, epoch: 0 }
 }
 
 /// Asks one peer, and then the leader that it names.
-async fn ask(seat: &NewNode, pool: &Pool, address: &str) -> Option<JoinAnswer> {
+async fn request_join(node: &NewNode, pool: &Pool, address: &str) -> Option<JoinResponse> {
     let request = JoinRequest {
-        name: seat.name.clone(),
-        wished: seat.wished,
-        rpc: seat.rpc.clone(),
-        http: seat.http.clone(),
-        former: seat.former == Former::Yes,
-        understands: SupportedVersions::OWN,
-        datacenter: seat.datacenter.clone(),
+        name: node.name.clone(),
+        preferred_id: node.preferred_id,
+        rpc: node.rpc.clone(),
+        http: node.http.clone(),
+        wants_to_form: node.may_form == MayForm::Yes,
+        versions: SupportedVersions::OWN,
+        datacenter: node.datacenter.clone(),
     };
     let request = Bytes::from(request.encode());
     let mut address = address.to_owned();
     let mut last = None;
     for _ in 0..HOPS_MAX {
-        let answer = match pool.join(&address, request.clone(), ASK).await {
-            Ok((_, answer)) => answer,
+        let response = match pool.join(&address, request.clone(), JOIN_TIMEOUT).await {
+            Ok((_, response)) => response,
             Err(error) => {
                 tracing::debug!(via = %address, %error, "cannot reach a peer");
                 return last;
             }
         };
-        match JoinAnswer::decode(&answer) {
-            Ok(JoinAnswer::NotLeader { rpc }) if !rpc.is_empty() && rpc != address => {
-                last = Some(JoinAnswer::NotLeader { rpc: rpc.clone() });
+        match JoinResponse::decode(&response) {
+            Ok(JoinResponse::NotLeader { rpc }) if !rpc.is_empty() && rpc != address => {
+                last = Some(JoinResponse::NotLeader { rpc: rpc.clone() });
                 address = rpc;
             }
-            Ok(answer) => return Some(answer),
-            Err(error) => return Some(JoinAnswer::Refused { why: error.to_string() }),
+            Ok(response) => return Some(response),
+            Err(error) => return Some(JoinResponse::Refused { why: error.to_string() }),
         }
     }
     last

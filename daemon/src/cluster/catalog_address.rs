@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 /// The request for the address, and the first byte of the response. It differs from that of all other requests between members.
-pub const MARK: u8 = b'h';
+pub const MESSAGE_TAG: u8 = b'h';
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit of the member, which may have to wait for its resolver.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(8);
@@ -34,7 +34,7 @@ pub enum AddressChoice {
 impl AddressChoice {
     pub fn parse(text: &str) -> Option<AddressChoice> {
         if let Ok(ip) = text.parse::<IpAddr>() {
-            return is_of_one_host(ip.to_canonical()).then(|| AddressChoice::Fixed(ip.to_canonical()));
+            return is_unicast(ip.to_canonical()).then(|| AddressChoice::Fixed(ip.to_canonical()));
         }
         if let Ok(network) = text.parse() {
             return Some(AddressChoice::Network(network));
@@ -73,7 +73,7 @@ impl fmt::Display for AddressChoice {
 }
 
 /// Returns whether clients could connect to this address.
-pub fn is_of_one_host(ip: IpAddr) -> bool {
+pub fn is_unicast(ip: IpAddr) -> bool {
     !ip.is_unspecified() && !ip.is_multicast()
 }
 
@@ -81,7 +81,7 @@ pub fn is_of_one_host(ip: IpAddr) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WantedAddress {
     /// The one that other nodes connect to.
-    OfPeer,
+    SameAsPeer,
     Own(IpAddr),
     /// The member does not respond, or cannot determine it now. The catalog keeps the present one.
     Unknown,
@@ -90,15 +90,15 @@ pub enum WantedAddress {
 impl WantedAddress {
     pub fn encode(self) -> Bytes {
         match self {
-            WantedAddress::OfPeer => Bytes::new(),
-            WantedAddress::Own(ip) => [&[MARK], ip.to_string().as_bytes()].concat().into(),
-            WantedAddress::Unknown => Bytes::from_static(&[MARK]),
+            WantedAddress::SameAsPeer => Bytes::new(),
+            WantedAddress::Own(ip) => [&[MESSAGE_TAG], ip.to_string().as_bytes()].concat().into(),
+            WantedAddress::Unknown => Bytes::from_static(&[MESSAGE_TAG]),
         }
     }
 
     /// Reads a response. Those of versions up to 0.4.0 have no mark.
     fn decode(response: &[u8]) -> WantedAddress {
-        let Some(text) = response.strip_prefix(&[MARK]) else { return WantedAddress::OfPeer };
+        let Some(text) = response.strip_prefix(&[MESSAGE_TAG]) else { return WantedAddress::SameAsPeer };
         String::from_utf8_lossy(text).parse().map_or(WantedAddress::Unknown, WantedAddress::Own)
     }
 }
@@ -123,7 +123,7 @@ impl OwnAddress {
     pub async fn wanted(&self) -> WantedAddress {
         let advertised = self.consensus.status().node.info.address().to_owned();
         if self.choice.is_none() && advertised.parse::<SocketAddr>().is_ok() {
-            return WantedAddress::OfPeer;
+            return WantedAddress::SameAsPeer;
         }
         let Ok(mut has_failed) = Arc::clone(&self.has_failed).try_lock_owned() else { return WantedAddress::Unknown };
         let OwnAddress { choice, listen, .. } = self.clone();
@@ -151,7 +151,7 @@ impl OwnAddress {
             return self.wanted().await;
         }
         let Some(peer) = self.consensus.member(id) else { return WantedAddress::Unknown };
-        let response = self.consensus.call_member(&peer, &[MARK], RESPONSE_TIMEOUT).await;
+        let response = self.consensus.call_member(&peer, &[MESSAGE_TAG], RESPONSE_TIMEOUT).await;
         response.map_or(WantedAddress::Unknown, |response| WantedAddress::decode(&response))
     }
 }
@@ -202,9 +202,9 @@ mod tests {
 
     #[test]
     fn a_member_of_an_earlier_version_has_its_peer_address() {
-        for wanted in [WantedAddress::OfPeer, WantedAddress::Unknown, WantedAddress::Own([10, 0, 0, 7].into())] {
+        for wanted in [WantedAddress::SameAsPeer, WantedAddress::Unknown, WantedAddress::Own([10, 0, 0, 7].into())] {
             assert_eq!(WantedAddress::decode(&wanted.encode()), wanted);
         }
-        assert_eq!(WantedAddress::decode(b"\x01\x07unknown request"), WantedAddress::OfPeer);
+        assert_eq!(WantedAddress::decode(b"\x01\x07unknown request"), WantedAddress::SameAsPeer);
     }
 }

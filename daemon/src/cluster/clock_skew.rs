@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The request for the time. It differs from the first byte of all other requests between members.
-pub const MARK: u8 = b'w';
+pub const MESSAGE_TAG: u8 = b'w';
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers the request of another member with the milliseconds since 1970, in decimal.
-pub fn answer(clock: Clock) -> Bytes {
+pub fn respond(clock: Clock) -> Bytes {
     clock.wall().as_millis().to_string().into()
 }
 
@@ -24,7 +24,7 @@ pub async fn measure(consensus: &Consensus, clock: Clock) -> BTreeMap<u64, u64> 
             return Some((peer.id, 0));
         }
         let sent_ms = clock.wall().as_millis();
-        let response = consensus.call_member(&peer, &[MARK], RESPONSE_TIMEOUT).await.ok()?;
+        let response = consensus.call_member(&peer, &[MESSAGE_TAG], RESPONSE_TIMEOUT).await.ok()?;
         let there_ms = std::str::from_utf8(&response).ok()?.parse().ok()?;
         Some((peer.id, skew_ms(sent_ms, there_ms, clock.wall().as_millis())))
     });

@@ -12,15 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The request for the name that a member uses, and the first byte of the response.
-pub const MARK: u8 = b'd';
+pub const MESSAGE_TAG: u8 = b'd';
 /// A member that does not answer must not delay the list of problems.
-const ASK_TIMEOUT: Duration = Duration::from_millis(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The name at the end of a message about joining, where versions before 0.4.0 ignore it. `None`: the sender names none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ToldDatacenter(pub Option<String>);
+pub struct ReportedDatacenter(pub Option<String>);
 
-impl Encode for ToldDatacenter {
+impl Encode for ReportedDatacenter {
     fn put(&self, to: &mut Writer) {
         if let Some(name) = &self.0 {
             to.str(name);
@@ -28,15 +28,15 @@ impl Encode for ToldDatacenter {
     }
 }
 
-impl Decode<'_> for ToldDatacenter {
-    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ToldDatacenter, DecodeError> {
-        Ok(ToldDatacenter(if from.rest().is_empty() { None } else { Some(from.str(name)?.to_owned()) }))
+impl Decode<'_> for ReportedDatacenter {
+    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ReportedDatacenter, DecodeError> {
+        Ok(ReportedDatacenter(if from.rest().is_empty() { None } else { Some(from.str(name)?.to_owned()) }))
     }
 }
 
-impl ToldDatacenter {
+impl ReportedDatacenter {
     /// Returns the reason why a host that is configured with this name does not fit its cluster, or `None` if it does.
-    pub fn misfit(&self, of_cluster: &str) -> Option<String> {
+    pub fn mismatch(&self, of_cluster: &str) -> Option<String> {
         let configured = self.0.as_ref().filter(|configured| *configured != of_cluster)?;
         Some(format!(
             "the cluster is the datacenter {of_cluster}, but this host has http.datacenter = {configured:?}; remove or \
@@ -65,14 +65,14 @@ impl Datacenter {
     /// Records the name that a server uses, and warns if another one is configured.
     pub fn learn(&self, of_cluster: &str) {
         self.of_cluster.store(Arc::new(of_cluster.to_owned()));
-        if let Some(why) = self.misfit() {
+        if let Some(why) = self.mismatch() {
             tracing::warn!("{why}");
         }
     }
 
     /// Describes a configured name that differs from that of the cluster.
-    pub fn misfit(&self) -> Option<String> {
-        ToldDatacenter(self.configured.as_deref().cloned()).misfit(&self.of_cluster.load())
+    pub fn mismatch(&self) -> Option<String> {
+        ReportedDatacenter(self.configured.as_deref().cloned()).mismatch(&self.of_cluster.load())
     }
 }
 
@@ -84,27 +84,27 @@ pub struct MemberDatacenter {
 }
 
 /// Answers the request of another member.
-pub fn answer(own: &str) -> Bytes {
-    [&[MARK], own.as_bytes()].concat().into()
+pub fn respond(own: &str) -> Bytes {
+    [&[MESSAGE_TAG], own.as_bytes()].concat().into()
 }
 
 /// Returns the names that the members use, the lowest node id first. Members that do not answer or run a version before 0.4.0 are missing.
-pub async fn of_members(consensus: &Consensus, own: &str) -> Vec<MemberDatacenter> {
+pub async fn query_members(consensus: &Consensus, own: &str) -> Vec<MemberDatacenter> {
     let status = consensus.status();
     let myself = status.node.id;
     let mut members = status.members;
     members.sort_by_key(|member| member.peer.id);
-    let mut questions = Vec::new();
+    let mut requests = Vec::new();
     for MemberStatus { peer, .. } in members {
-        questions.push(async move {
+        requests.push(async move {
             let name = if peer.id == myself {
                 own.to_owned()
             } else {
-                let answer = consensus.call_member(&peer, &[MARK], ASK_TIMEOUT).await.ok()?;
-                str::from_utf8(answer.strip_prefix(&[MARK])?).ok()?.to_owned()
+                let response = consensus.call_member(&peer, &[MESSAGE_TAG], REQUEST_TIMEOUT).await.ok()?;
+                str::from_utf8(response.strip_prefix(&[MESSAGE_TAG])?).ok()?.to_owned()
             };
             Some(MemberDatacenter { member: peer.info.name, name })
         });
     }
-    join_all(questions).await.into_iter().flatten().collect()
+    join_all(requests).await.into_iter().flatten().collect()
 }

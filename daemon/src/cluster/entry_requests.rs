@@ -33,20 +33,20 @@ pub struct Requester {
 /// A request, with the channel to the client that waits for the result.
 #[derive(Debug)]
 pub struct EntryRequest {
-    pub wish: EntryKind,
-    answer: oneshot::Sender<Result<Entered, EnterError>>,
+    pub kind: EntryKind,
+    reply: oneshot::Sender<Result<EntryOutcome, EnterError>>,
 }
 
 impl EntryRequest {
     /// Sends the result. A client that has disconnected can query the status instead.
-    pub fn answer(self, result: Result<Entered, EnterError>) {
-        drop(self.answer.send(result));
+    pub fn reply(self, result: Result<EntryOutcome, EnterError>) {
+        drop(self.reply.send(result));
     }
 }
 
 /// The node is a member of this cluster and serves clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entered {
+pub struct EntryOutcome {
     pub cluster_id: [u8; 16],
     pub node_id: u64,
 }
@@ -54,8 +54,8 @@ pub struct Entered {
 /// The reason why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnterError {
-    #[error("this node is busy: {doing}; see `konsulctl cluster status`")]
-    Busy { doing: String },
+    #[error("this node is busy: {activity}; see `konsulctl cluster status`")]
+    Busy { activity: String },
     /// Another node refused the request.
     #[error("{why}")]
     Refused { why: String },
@@ -71,17 +71,17 @@ pub enum EnterError {
 /// Sends requests to the node and reports its status. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct EntryHandle {
-    wishes: mpsc::Sender<EntryRequest>,
-    doing: Arc<Mutex<Doing>>,
+    requests: mpsc::Sender<EntryRequest>,
+    activity: Arc<Mutex<Activity>>,
     /// The client whose request was accepted last.
     requester: Arc<Mutex<Option<Requester>>>,
 }
 
 /// The current activity of the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Doing {
+pub struct Activity {
     /// Description for the health check and the status.
-    pub what: String,
+    pub description: String,
     /// Whether the node would accept a request now.
     pub idle: bool,
     /// Addresses that may belong to members.
@@ -97,26 +97,29 @@ pub struct EntryRequests {
 }
 
 /// Creates both sides of the channel for entry requests.
-pub fn lobby() -> (EntryHandle, EntryRequests) {
+pub fn entry_channel() -> (EntryHandle, EntryRequests) {
     // With a capacity of one, a second client gets the error that the node is busy.
-    let (wishes, queue) = mpsc::channel(1);
-    let doing = Doing { what: "starting".to_owned(), idle: false, contacts: Vec::new(), has_joined: false };
-    (EntryHandle { wishes, doing: Arc::new(Mutex::new(doing)), requester: Arc::default() }, EntryRequests { queue })
+    let (requests, queue) = mpsc::channel(1);
+    let doing = Activity { description: "starting".to_owned(), idle: false, contacts: Vec::new(), has_joined: false };
+    (
+        EntryHandle { requests, activity: Arc::new(Mutex::new(doing)), requester: Arc::default() },
+        EntryRequests { queue },
+    )
 }
 
 impl EntryHandle {
     /// Sends a request, and waits until the node is in a cluster and serves clients, or until it failed.
-    pub async fn ask(&self, wish: EntryKind, by: Requester) -> Result<Entered, EnterError> {
-        let doing = self.doing();
-        let busy = || EnterError::Busy { doing: doing.what.clone() };
+    pub async fn request(&self, kind: EntryKind, by: Requester) -> Result<EntryOutcome, EnterError> {
+        let doing = self.activity();
+        let busy = || EnterError::Busy { activity: doing.description.clone() };
         if !doing.idle {
             return Err(busy());
         }
-        let (answer, answered) = oneshot::channel();
-        let place = self.wishes.try_reserve().map_err(|_| busy())?;
+        let (reply, answered) = oneshot::channel();
+        let place = self.requests.try_reserve().map_err(|_| busy())?;
         // Set before the node takes the request, because a node that forms a cluster records who requested it.
         *lock(&self.requester) = Some(by);
-        place.send(EntryRequest { wish, answer });
+        place.send(EntryRequest { kind, reply });
         answered.await.unwrap_or(Err(EnterError::Stopping))
     }
 
@@ -126,26 +129,26 @@ impl EntryHandle {
     }
 
     /// Returns the current activity of the node.
-    pub fn doing(&self) -> Doing {
-        lock(&self.doing).clone()
+    pub fn activity(&self) -> Activity {
+        lock(&self.activity).clone()
     }
 
     /// Sets the activity of the node. `idle`: it accepts a request.
-    pub fn now(&self, what: impl Into<String>, idle: bool) {
-        let mut doing = lock(&self.doing);
-        doing.what = what.into();
+    pub fn set_activity(&self, what: impl Into<String>, idle: bool) {
+        let mut doing = lock(&self.activity);
+        doing.description = what.into();
         doing.idle = idle;
     }
 
     /// Reports that the node is a member. It serves clients as soon as it has received the state of its cluster.
-    pub fn joined(&self) {
-        self.now("it has joined its cluster and receives the state", false);
-        lock(&self.doing).has_joined = true;
+    pub fn set_joined(&self) {
+        self.set_activity("it has joined its cluster and receives the state", false);
+        lock(&self.activity).has_joined = true;
     }
 
     /// Sets the addresses that may belong to members.
     pub fn contacts(&self, contacts: Vec<String>) {
-        lock(&self.doing).contacts = contacts;
+        lock(&self.activity).contacts = contacts;
     }
 }
 
@@ -153,7 +156,7 @@ impl EntryRequests {
     /// Waits for the next request. Cancel safe.
     pub async fn next(&mut self) -> EntryRequest {
         match self.queue.recv().await {
-            Some(asked) => asked,
+            Some(requested) => requested,
             // All clients are gone.
             None => std::future::pending().await,
         }
@@ -165,25 +168,31 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_wish_at_a_time_and_only_while_the_node_waits() {
-        let (lobby, mut wishes) = lobby();
+    async fn an_idle_node_accepts_one_request_at_a_time() {
+        let (entry_handle, mut wishes) = entry_channel();
         let by = |who: &str| Requester { who: who.to_owned(), from: "admin socket".to_owned(), has_admin_socket: true };
-        assert_eq!(lobby.ask(EntryKind::Init, by("a")).await, Err(EnterError::Busy { doing: "starting".to_owned() }));
-        lobby.now("waiting", true);
-        assert_eq!(lobby.requester(), None, "nothing was taken yet");
+        assert_eq!(
+            entry_handle.request(EntryKind::Init, by("a")).await,
+            Err(EnterError::Busy { activity: "starting".to_owned() })
+        );
+        entry_handle.set_activity("waiting", true);
+        assert_eq!(entry_handle.requester(), None, "nothing was taken yet");
         let first = tokio::spawn({
-            let (lobby, by) = (lobby.clone(), by("b"));
-            async move { lobby.ask(EntryKind::Init, by).await }
+            let (entry_handle, by) = (entry_handle.clone(), by("b"));
+            async move { entry_handle.request(EntryKind::Init, by).await }
         });
-        let asked = wishes.next().await;
-        assert_eq!(lobby.requester(), Some(by("b")));
-        lobby.now("forming", false);
-        assert_eq!(lobby.ask(EntryKind::Init, by("c")).await, Err(EnterError::Busy { doing: "forming".to_owned() }));
-        let entered = Entered { cluster_id: [7; 16], node_id: 1 };
-        asked.answer(Ok(entered.clone()));
+        let requested = wishes.next().await;
+        assert_eq!(entry_handle.requester(), Some(by("b")));
+        entry_handle.set_activity("forming", false);
+        assert_eq!(
+            entry_handle.request(EntryKind::Init, by("c")).await,
+            Err(EnterError::Busy { activity: "forming".to_owned() })
+        );
+        let entered = EntryOutcome { cluster_id: [7; 16], node_id: 1 };
+        requested.reply(Ok(entered.clone()));
         assert_eq!(first.await.unwrap(), Ok(entered));
-        lobby.now("waiting", true);
+        entry_handle.set_activity("waiting", true);
         drop(wishes);
-        assert!(matches!(lobby.ask(EntryKind::Init, by("d")).await, Err(EnterError::Busy { .. })));
+        assert!(matches!(entry_handle.request(EntryKind::Init, by("d")).await, Err(EnterError::Busy { .. })));
     }
 }

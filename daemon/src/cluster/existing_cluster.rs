@@ -7,13 +7,13 @@ use futures_util::future::join_all;
 use std::time::Duration;
 
 /// Time limit for a contact point. One that does not answer is considered absent.
-const ASK: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Describes a member that answers at one of these contact points, and what to do. A node without a cluster has no certificate that names
 /// it.
-pub async fn neighbour(points: &[ContactPoint]) -> Option<String> {
-    let asked = points.iter().map(|point| async move {
-        match peer::server_identity(&point.address, ASK).await {
+pub async fn find_member(points: &[ContactPoint]) -> Option<String> {
+    let requested = points.iter().map(|point| async move {
+        match peer::server_identity(&point.address, PROBE_TIMEOUT).await {
             Ok(shown) => shown.map(|certified| {
                 let (source, name, address) = (point.source.name(), certified.name, &point.address);
                 format!(
@@ -28,5 +28,5 @@ pub async fn neighbour(points: &[ContactPoint]) -> Option<String> {
             }
         }
     });
-    join_all(asked).await.into_iter().flatten().next()
+    join_all(requested).await.into_iter().flatten().next()
 }

@@ -13,32 +13,32 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 /// A node must form the cluster within this time after it asked for the promises. Otherwise it asks again.
-pub(super) const FRESH: Duration = Duration::from_secs(5);
+pub(super) const FORM_WINDOW: Duration = Duration::from_secs(5);
 /// How long a promise to a static peer holds: far longer than that node needs from its first promise to its first entry. Only one of the
 /// static peers ever asks.
-const AMONG_PEERS: Duration = Duration::from_secs(10);
+const PEER_PROMISE_TTL: Duration = Duration::from_secs(10);
 /// How long a promise to a node with a bootstrap token holds. Any such node may ask. If the first one is cut off right after it formed
 /// the cluster, the others must not form a second one meanwhile.
-const AMONG_NEWCOMERS: Duration = Duration::from_secs(600);
+const NEWCOMER_PROMISE_TTL: Duration = Duration::from_secs(600);
 
 /// This node's promise to let another node form the cluster. It is given to one node at a time.
 #[derive(Debug)]
 pub struct FoundingPromise {
     clock: Clock,
-    holds: Duration,
+    ttl: Duration,
     /// The node with the promise, and when it asked last.
-    to: Mutex<Option<(String, Timestamp)>>,
+    holder: Mutex<Option<(String, Timestamp)>>,
 }
 
 impl FoundingPromise {
     /// Creates a promise for static peers.
     pub fn new(clock: Clock) -> FoundingPromise {
-        FoundingPromise { clock, holds: AMONG_PEERS, to: Mutex::new(None) }
+        FoundingPromise { clock, ttl: PEER_PROMISE_TTL, holder: Mutex::new(None) }
     }
 
     /// Creates a promise for nodes that find each other with a bootstrap token.
     pub fn among_newcomers(clock: Clock) -> FoundingPromise {
-        FoundingPromise { holds: AMONG_NEWCOMERS, ..FoundingPromise::new(clock) }
+        FoundingPromise { ttl: NEWCOMER_PROMISE_TTL, ..FoundingPromise::new(clock) }
     }
 
     /// Promises `name` that it may form the cluster. Returns false if the promise to another node still holds.
@@ -52,8 +52,8 @@ impl FoundingPromise {
     }
 
     fn give_at(&self, name: &str, now: Timestamp) -> bool {
-        let mut to = lock(&self.to);
-        if to.as_ref().is_some_and(|(other, asked)| other != name && now < asked.plus(self.holds)) {
+        let mut to = lock(&self.holder);
+        if to.as_ref().is_some_and(|(other, requested)| other != name && now < requested.plus(self.ttl)) {
             return false;
         }
         *to = Some((name.to_owned(), now));
@@ -62,8 +62,8 @@ impl FoundingPromise {
 
     /// Releases only a promise that was given a while ago. This message may arrive late, when `name` has asked again and forms the cluster.
     fn release_at(&self, name: &str, now: Timestamp) {
-        let mut to = lock(&self.to);
-        to.take_if(|(other, asked)| other == name && now >= asked.plus(FRESH));
+        let mut to = lock(&self.holder);
+        to.take_if(|(other, requested)| other == name && now >= requested.plus(FORM_WINDOW));
     }
 }
 
@@ -79,7 +79,7 @@ impl Newcomers {
 
     /// Returns whether the node at `own` should ask for promises: it has the lowest address of a majority. A node that sees fewer
     /// nodes is the lowest of them only by chance, and promises to it would block another node.
-    pub(super) fn leave_it_to(&self, own: SocketAddr, nodes: usize) -> bool {
+    pub(super) fn is_founder(&self, own: SocketAddr, nodes: usize) -> bool {
         self.0.len() + 1 >= majority(nodes) && self.0.keys().all(|other| own < *other)
     }
 
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_ends_when_it_is_given_back_but_not_by_a_word_that_came_late() {
+    fn a_release_ends_a_promise_unless_the_message_is_late() {
         let promise = FoundingPromise::among_newcomers(Clock::start());
         assert!(promise.give_at("a", at(0)));
         promise.release_at("b", at(9_000));
@@ -123,22 +123,22 @@ mod tests {
     fn a_node_that_sees_no_other_is_not_the_lowest() {
         let [low, high]: [SocketAddr; 2] = ["10.0.0.1:8300", "10.0.0.2:8300"].map(|address| address.parse().unwrap());
         let mut seen = Newcomers::default();
-        assert!(seen.leave_it_to(low, 1));
-        assert!(!seen.leave_it_to(low, 3));
+        assert!(seen.is_founder(low, 1));
+        assert!(!seen.is_founder(low, 3));
         seen.add(high, false);
-        assert!(seen.leave_it_to(low, 3) && !seen.leave_it_to(low, 4));
+        assert!(seen.is_founder(low, 3) && !seen.is_founder(low, 4));
         assert!(!seen.have_promised(3));
         seen.add(high, true);
         assert!(seen.have_promised(3));
         seen.add(low, true);
-        assert!(!seen.leave_it_to(high, 3));
+        assert!(!seen.is_founder(high, 3));
     }
 
     /// A node that acts like `entry::by_token`, one request at a time.
     struct Node {
         address: SocketAddr,
         promise: FoundingPromise,
-        former: bool,
+        wants_to_form: bool,
         began: u64,
         asked: usize,
         seen: Newcomers,
@@ -150,7 +150,7 @@ mod tests {
             let address = SocketAddr::from(([10, 0, 0, u8::try_from(n).unwrap()], 8300));
             let promise = FoundingPromise::among_newcomers(Clock::start());
             let seen = Newcomers::default();
-            Node { address, promise, former: false, began: 0, asked: 0, seen, in_cluster: false }
+            Node { address, promise, wants_to_form: false, began: 0, asked: 0, seen, in_cluster: false }
         }
     }
 
@@ -159,7 +159,7 @@ mod tests {
         if nodes[n].in_cluster {
             return false;
         }
-        let (count, name, former) = (nodes.len(), n.to_string(), nodes[n].former);
+        let (count, name, former) = (nodes.len(), n.to_string(), nodes[n].wants_to_form);
         if nodes[n].asked < count {
             let other = nodes[n].asked;
             nodes[n].asked += 1;
@@ -179,12 +179,12 @@ mod tests {
             return false;
         }
         let me = &mut nodes[n];
-        let fresh = at(now).since(at(me.began)) < FRESH;
+        let fresh = at(now).since(at(me.began)) < FORM_WINDOW;
         if former && fresh && me.seen.have_promised(count) && me.promise.give_at(&name, at(now)) {
             me.in_cluster = true;
             return true;
         }
-        me.former = me.seen.leave_it_to(me.address, count);
+        me.wants_to_form = me.seen.is_founder(me.address, count);
         (me.seen, me.asked, me.began) = (Newcomers::default(), 0, now);
         false
     }

@@ -1,6 +1,6 @@
 //! The request of a node that wants to become a member without a token, and the response.
 
-use super::datacenter::ToldDatacenter;
+use super::datacenter::ReportedDatacenter;
 use crate::raft::{ReportedVersion, SupportedVersions};
 use konsul_state::{Decode, DecodeError, Reader, encode_versioned, fields, variants};
 
@@ -11,20 +11,20 @@ const VERSION: u8 = 1;
 pub struct JoinRequest {
     pub name: String,
     /// The node id that it prefers; 0: any.
-    pub wished: u64,
+    pub preferred_id: u64,
     pub rpc: String,
     pub http: String,
     /// Whether it forms the cluster if a majority of the peers is in none and promises not to form one.
-    pub former: bool,
+    pub wants_to_form: bool,
     /// The cluster versions that its binary supports.
-    pub understands: SupportedVersions,
+    pub versions: SupportedVersions,
     /// The name of the datacenter in its configuration.
-    pub datacenter: ToldDatacenter,
+    pub datacenter: ReportedDatacenter,
 }
 
 /// The response to a [`JoinRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum JoinAnswer {
+pub enum JoinResponse {
     /// The node is a learner from now on, and becomes a voter once it has caught up.
     Granted {
         cluster_id: [u8; 16],
@@ -32,7 +32,7 @@ pub enum JoinAnswer {
         epoch: u32,
         node_id: u64,
         cluster_version: ReportedVersion,
-        datacenter: ToldDatacenter,
+        datacenter: ReportedDatacenter,
     },
     /// The node is in no cluster itself. `promised`: it lets the client form one.
     NotMember { promised: bool },
@@ -42,8 +42,8 @@ pub enum JoinAnswer {
     Refused { why: String },
 }
 
-fields!(JoinRequest { name, wished, rpc, http, former, understands, datacenter });
-variants!(JoinAnswer {
+fields!(JoinRequest { name, preferred_id, rpc, http, wants_to_form, versions, datacenter });
+variants!(JoinResponse {
     0 => Granted { cluster_id, node_id, epoch, cluster_version, datacenter },
     1 => NotMember { promised },
     2 => NotLeader { rpc },
@@ -60,12 +60,12 @@ impl JoinRequest {
     }
 }
 
-impl JoinAnswer {
+impl JoinResponse {
     pub fn encode(&self) -> Vec<u8> {
         encode_versioned(VERSION, self)
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<JoinAnswer, DecodeError> {
+    pub fn decode(bytes: &[u8]) -> Result<JoinResponse, DecodeError> {
         read(bytes, "response to a request to join")
     }
 }
@@ -82,40 +82,40 @@ mod tests {
     use super::*;
     use crate::mangled::survive;
 
-    fn eu1() -> ToldDatacenter {
-        ToldDatacenter(Some("eu1".to_owned()))
+    fn eu1() -> ReportedDatacenter {
+        ReportedDatacenter(Some("eu1".to_owned()))
     }
 
     #[test]
-    fn messages_survive_the_wire() {
+    fn messages_round_trip() {
         let (name, rpc, http) = ("a".to_owned(), "h:1".to_owned(), "http://h:2".to_owned());
         let request = JoinRequest {
             name,
-            wished: 3,
+            preferred_id: 3,
             rpc,
             http,
-            former: true,
-            understands: SupportedVersions::OWN,
+            wants_to_form: true,
+            versions: SupportedVersions::OWN,
             datacenter: eu1(),
         };
         assert_eq!(JoinRequest::decode(&request.encode()), Ok(request));
         // Earlier programs do not send the versions that they support.
         let old = JoinRequest::decode(b"\x01\x01a\x03\x03h:1\x0ahttp://h:2\x01").unwrap();
-        assert_eq!((old.http.as_str(), old.understands), ("http://h:2", SupportedVersions::LEGACY));
-        for answer in [
-            JoinAnswer::Granted {
+        assert_eq!((old.http.as_str(), old.versions), ("http://h:2", SupportedVersions::LEGACY));
+        for response in [
+            JoinResponse::Granted {
                 cluster_id: [7; 16],
                 epoch: 2,
                 node_id: 9,
                 cluster_version: ReportedVersion(3),
                 datacenter: eu1(),
             },
-            JoinAnswer::NotMember { promised: true },
-            JoinAnswer::NotLeader { rpc: String::new() },
-            JoinAnswer::NotLeader { rpc: "h:1".into() },
-            JoinAnswer::Refused { why: "no".into() },
+            JoinResponse::NotMember { promised: true },
+            JoinResponse::NotLeader { rpc: String::new() },
+            JoinResponse::NotLeader { rpc: "h:1".into() },
+            JoinResponse::Refused { why: "no".into() },
         ] {
-            assert_eq!(JoinAnswer::decode(&answer.encode()), Ok(answer));
+            assert_eq!(JoinResponse::decode(&response.encode()), Ok(response));
         }
     }
 
@@ -124,25 +124,25 @@ mod tests {
         let (name, rpc, http) = ("a".to_owned(), "h:1".to_owned(), "http://h:2".to_owned());
         let request = JoinRequest {
             name,
-            wished: 3,
+            preferred_id: 3,
             rpc,
             http,
-            former: true,
-            understands: SupportedVersions::OWN,
+            wants_to_form: true,
+            versions: SupportedVersions::OWN,
             datacenter: eu1(),
         };
         survive(&[request.encode()], |bytes| drop(JoinRequest::decode(bytes)));
-        let answers = [
-            JoinAnswer::Granted {
+        let responses = [
+            JoinResponse::Granted {
                 cluster_id: [7; 16],
                 epoch: 2,
                 node_id: 9,
                 cluster_version: ReportedVersion(3),
                 datacenter: eu1(),
             },
-            JoinAnswer::NotLeader { rpc: "h:1".into() },
-            JoinAnswer::Refused { why: "no".into() },
+            JoinResponse::NotLeader { rpc: "h:1".into() },
+            JoinResponse::Refused { why: "no".into() },
         ];
-        survive(&answers.map(|answer| answer.encode()), |bytes| drop(JoinAnswer::decode(bytes)));
+        survive(&responses.map(|response| response.encode()), |bytes| drop(JoinResponse::decode(bytes)));
     }
 }

@@ -3,7 +3,7 @@
 //! server refuses the heartbeats of copies, and takes no changes from an agent before it is known to be none.  Knows nothing about: the
 //! catalog, HTTP.
 
-use super::agent_copies::{AgentProcess, Processes, SILENCE_MAX};
+use super::agent_copies::{AgentProcess, HEARTBEAT_TIMEOUT, Processes};
 use crate::clock::{Clock, Timestamp};
 use crate::raft::{Consensus, Peer};
 use bytes::Bytes;
@@ -18,16 +18,16 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// First byte of each report. It distinguishes reports from the requests of other services.
-pub const MARK: u8 = b'a';
+pub const MESSAGE_TAG: u8 = b'a';
 const VERSION: u8 = 3;
 /// The longest pause between two reports, and the time limit for one.
-const ROUND: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause while hosts return.
-const ROUND_MIN: Duration = Duration::from_millis(100);
+const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// A host that is heard after a longer silence may be critical, so it is reported at once. Hosts send a heartbeat every 2.5 seconds.
-const RETURNS_AFTER: Duration = Duration::from_secs(5);
+const RETURN_THRESHOLD: Duration = Duration::from_secs(5);
 /// How long a silent host is remembered. No silence that matters is longer.
-const REMEMBERED: Duration = Duration::from_secs(3_600);
+const HOST_RETENTION: Duration = Duration::from_secs(3_600);
 
 /// Processes that run on copies: the name of the host in lower case, and the number of the process.
 type Copies = BTreeSet<(String, u64)>;
@@ -37,13 +37,13 @@ type Copies = BTreeSet<(String, u64)>;
 struct Findings {
     copies: Copies,
     /// The process that started first, for each host of which several were heard lately. The others may run on copies.
-    firsts: BTreeMap<String, u64>,
+    originals: BTreeMap<String, u64>,
 }
 
 /// The last findings of a leader that has heard every agent.
 #[derive(Debug, Default)]
-struct Settled {
-    firsts: BTreeMap<String, u64>,
+struct SettledFindings {
+    originals: BTreeMap<String, u64>,
     /// The findings consider the heartbeats until this time.
     until: Timestamp,
 }
@@ -56,21 +56,21 @@ pub struct AgentLiveness {
     heard: Arc<Mutex<HashMap<String, Host>>>,
     /// The processes whose heartbeats are refused.
     copies: watch::Sender<Copies>,
-    settled: watch::Sender<Settled>,
+    settled: watch::Sender<SettledFindings>,
     /// Signals that a host is heard again.
     returned: watch::Sender<()>,
 }
 
 /// Paces a loop that depends on which hosts are heard.
 #[derive(Debug)]
-pub struct Rounds(watch::Receiver<()>);
+pub struct RoundTimer(watch::Receiver<()>);
 
-impl Rounds {
+impl RoundTimer {
     /// Waits for the next round. It begins after a second, or earlier if a host is heard again.
     pub async fn next(&mut self) {
-        sleep(ROUND_MIN).await;
+        sleep(REPORT_INTERVAL_MIN).await;
         // The sender exists as long as the liveness that the loop uses.
-        drop(timeout(ROUND.saturating_sub(ROUND_MIN), self.0.changed()).await);
+        drop(timeout(REPORT_INTERVAL.saturating_sub(REPORT_INTERVAL_MIN), self.0.changed()).await);
     }
 }
 
@@ -83,7 +83,7 @@ struct Host {
 
 /// A host in the report of a server.
 #[derive(Debug)]
-struct Reported<'r> {
+struct ReportedHost<'r> {
     name: &'r str,
     processes: Vec<AgentProcess>,
 }
@@ -100,30 +100,30 @@ impl AgentLiveness {
     }
 
     /// Returns the pace for a loop.
-    pub fn rounds(&self) -> Rounds {
-        Rounds(self.returned.subscribe())
+    pub fn rounds(&self) -> RoundTimer {
+        RoundTimer(self.returned.subscribe())
     }
 
     /// Notes that the agent of this host sent a request.
     pub fn heard(&self, name: &str) {
-        self.note(name, None);
+        self.record(name, None);
     }
 
     /// Notes a heartbeat of a process with the identity of this host.
     pub fn heartbeat(&self, name: &str, process: AgentProcess) {
-        self.note(name, Some(process));
+        self.record(name, Some(process));
     }
 
-    fn note(&self, name: &str, process: Option<AgentProcess>) {
+    fn record(&self, name: &str, process: Option<AgentProcess>) {
         let mut heard = lock(&self.heard);
         // Read under the lock, so that the next report contains the heartbeat.
         let now = self.clock.now();
         let host = heard.entry(name.to_ascii_lowercase()).or_default();
         let is_new = host.last == Timestamp::default();
-        let returns = is_new || now.since(host.last) >= RETURNS_AFTER;
+        let returns = is_new || now.since(host.last) >= RETURN_THRESHOLD;
         host.last = now;
         if let Some(process) = process {
-            host.processes.hear(process, now);
+            host.processes.record_heartbeat(process, now);
         }
         drop(heard);
         if returns {
@@ -147,15 +147,15 @@ impl AgentLiveness {
     }
 
     /// Returns as soon as this process is known to run on no copy, because the leader has not heard an older one of the host lately.
-    pub async fn until_first(&self, name: &str, process: AgentProcess) {
+    pub async fn until_original(&self, name: &str, process: AgentProcess) {
         self.heartbeat(name, process);
         let heard = self.clock.now();
         let name = name.to_ascii_lowercase();
         let mut settled = self.settled.subscribe();
         // The next report is sent at once.
         self.returned.send_replace(());
-        let is_first = |settled: &Settled| {
-            settled.until > heard && settled.firsts.get(&name).is_none_or(|first| *first == process.number)
+        let is_first = |settled: &SettledFindings| {
+            settled.until > heard && settled.originals.get(&name).is_none_or(|first| *first == process.number)
         };
         // The sender exists as long as this value.
         drop(settled.wait_for(is_first).await);
@@ -175,19 +175,19 @@ impl AgentLiveness {
             let found = match (report, other) {
                 // Each agent is heard again before the leader misses it, so a lost report is not repeated.
                 (Some(report), Some(leader)) => {
-                    stop.run_until_cancelled(ask(&consensus, &leader, &report)).await.flatten()
+                    stop.run_until_cancelled(send_report(&consensus, &leader, &report)).await.flatten()
                 }
-                (Some(_) | None, _) => Some(self.found()),
+                (Some(_) | None, _) => Some(self.findings()),
             };
-            let Some(Findings { copies, firsts }) = found else {
+            let Some(Findings { copies, originals }) = found else {
                 led_since = None;
                 continue;
             };
             self.refuse(copies);
             led_since = leader_id.map(|id| led_since.filter(|(known, _)| *known == id).unwrap_or((id, now)));
             // By then, every agent has sent a heartbeat that reached this leader.
-            if led_since.is_some_and(|(_, since)| now.since(since) >= SILENCE_MAX) {
-                self.settled.send_replace(Settled { firsts, until: now });
+            if led_since.is_some_and(|(_, since)| now.since(since) >= HEARTBEAT_TIMEOUT) {
+                self.settled.send_replace(SettledFindings { originals, until: now });
             }
         }
     }
@@ -197,13 +197,13 @@ impl AgentLiveness {
     fn report(&self, since: Timestamp) -> Option<Vec<u8>> {
         let now = self.clock.now();
         let mut heard = lock(&self.heard);
-        heard.retain(|_, host| now.since(host.last) < REMEMBERED);
+        heard.retain(|_, host| now.since(host.last) < HOST_RETENTION);
         if heard.is_empty() {
             return None;
         }
         let hosts: Vec<(&String, &Host)> = heard.iter().filter(|(_, host)| host.last >= since).collect();
         let mut out = Writer::new();
-        out.u8(MARK);
+        out.u8(MESSAGE_TAG);
         out.u8(VERSION);
         out.usize(hosts.len());
         for (name, host) in hosts {
@@ -219,24 +219,24 @@ impl AgentLiveness {
     }
 
     /// Notes the hosts in the report of another server. The response contains the findings.
-    pub fn answer(&self, report: &[u8]) -> Bytes {
+    pub fn handle_report(&self, report: &[u8]) -> Bytes {
         match decode_report(report) {
-            Ok(hosts) => hosts.into_iter().for_each(|Reported { name, processes }| {
+            Ok(hosts) => hosts.into_iter().for_each(|ReportedHost { name, processes }| {
                 self.heard(name);
                 processes.into_iter().for_each(|process| self.heartbeat(name, process));
             }),
             Err(error) => tracing::debug!(%error, "the report of a server about agents cannot be read"),
         }
-        self.found().encode()
+        self.findings().encode()
     }
 
     /// Returns what this server finds in the heartbeats that it knows.
-    fn found(&self) -> Findings {
+    fn findings(&self) -> Findings {
         let now = self.clock.now();
         let mut found = Findings::default();
         for (name, host) in lock(&self.heard).iter().filter(|(_, host)| host.processes.are_several()) {
             found.copies.extend(host.processes.copies().into_iter().map(|number| (name.clone(), number)));
-            found.firsts.extend(host.processes.first(now).map(|number| (name.clone(), number)));
+            found.originals.extend(host.processes.oldest(now).map(|number| (name.clone(), number)));
         }
         found
     }
@@ -258,29 +258,29 @@ impl AgentLiveness {
 }
 
 /// Sends a report to the leader, and returns its findings; `None`: it has not answered.
-async fn ask(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Option<Findings> {
-    let answer = match consensus.call_member(leader, report, ROUND).await {
-        Ok(answer) => answer,
+async fn send_report(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Option<Findings> {
+    let response = match consensus.call_member(leader, report, REPORT_INTERVAL).await {
+        Ok(response) => response,
         Err(error) => {
             tracing::debug!(%error, "the leader did not receive which agents this server heard");
             return None;
         }
     };
-    let found = Findings::decode(&answer);
+    let found = Findings::decode(&response);
     found.inspect_err(|error| tracing::debug!(%error, "the leader's response about agents cannot be read")).ok()
 }
 
 /// Decodes the hosts in a report.
-fn decode_report(report: &[u8]) -> Result<Vec<Reported<'_>>, DecodeError> {
+fn decode_report(report: &[u8]) -> Result<Vec<ReportedHost<'_>>, DecodeError> {
     let mut from = Reader::new(report);
-    from.version("mark of a report about agents", MARK)?;
+    from.version("mark of a report about agents", MESSAGE_TAG)?;
     from.version("version of a report about agents", VERSION)?;
     let hosts = from.list("hosts", |from| {
         let name = from.str("name")?;
         let processes = from.list("processes", |from| {
             Ok(AgentProcess { number: from.u64("number")?, age: Duration::from_millis(from.u64("age")?) })
         })?;
-        Ok(Reported { name, processes })
+        Ok(ReportedHost { name, processes })
     })?;
     from.end("report about agents")?;
     Ok(hosts)
@@ -296,20 +296,20 @@ impl Findings {
             out.str(name);
             out.u64(*number);
         }
-        out.usize(self.firsts.len());
-        for (name, number) in &self.firsts {
+        out.usize(self.originals.len());
+        for (name, number) in &self.originals {
             out.str(name);
             out.u64(*number);
         }
         out.into_vec().into()
     }
 
-    fn decode(answer: &[u8]) -> Result<Findings, DecodeError> {
-        let mut from = Reader::new(answer);
+    fn decode(response: &[u8]) -> Result<Findings, DecodeError> {
+        let mut from = Reader::new(response);
         from.version("version of a response about agents", VERSION)?;
         let [copies, firsts] = [read_processes(&mut from)?, read_processes(&mut from)?];
         from.end("response about agents")?;
-        Ok(Findings { copies: copies.into_iter().collect(), firsts: firsts.into_iter().collect() })
+        Ok(Findings { copies: copies.into_iter().collect(), originals: firsts.into_iter().collect() })
     }
 }
 
@@ -330,22 +330,22 @@ mod tests {
         follower.heartbeat("Web7", process);
         assert!(follower.silence("web7").is_some() && leader.silence("web7").is_none());
         let report = follower.report(Timestamp::default()).unwrap();
-        assert_eq!(Findings::decode(&leader.answer(&report)), Ok(Findings::default()));
-        assert!(leader.silence("WEB7").is_some_and(|silence| silence < REMEMBERED));
+        assert_eq!(Findings::decode(&leader.handle_report(&report)), Ok(Findings::default()));
+        assert!(leader.silence("WEB7").is_some_and(|silence| silence < HOST_RETENTION));
         let known = leader.report(Timestamp::default()).unwrap();
         let hosts = decode_report(&known).unwrap();
-        let [Reported { name, processes }] = hosts.as_slice() else { panic!("{hosts:?}") };
+        let [ReportedHost { name, processes }] = hosts.as_slice() else { panic!("{hosts:?}") };
         assert!(*name == "web7" && processes.len() == 1, "{hosts:?}");
         assert!(processes[0].number == 7 && processes[0].age >= process.age, "{hosts:?}");
         let later = follower.clock.now().plus(Duration::from_secs(1));
         assert!(decode_report(&follower.report(later).unwrap()).unwrap().is_empty(), "it was reported before");
-        crate::mangled::survive(&[report], |bytes| drop(leader.answer(bytes)));
+        crate::mangled::survive(&[report], |bytes| drop(leader.handle_report(bytes)));
     }
 
     #[test]
     fn only_a_host_that_returns_begins_a_round_at_once() {
         let liveness = AgentLiveness::new(Clock::start());
-        let Rounds(mut returned) = liveness.rounds();
+        let RoundTimer(mut returned) = liveness.rounds();
         liveness.heard("web7");
         assert!(returned.has_changed().unwrap());
         returned.mark_unchanged();
@@ -358,16 +358,16 @@ mod tests {
         let liveness = AgentLiveness::new(Clock::start());
         let found = Findings {
             copies: Copies::from([("web7".to_owned(), 8)]),
-            firsts: BTreeMap::from([("web7".to_owned(), 7), ("db1".to_owned(), 3)]),
+            originals: BTreeMap::from([("web7".to_owned(), 7), ("db1".to_owned(), 3)]),
         };
-        let answer = found.encode();
-        assert_eq!(Findings::decode(&answer), Ok(found));
-        liveness.refuse(Findings::decode(&answer).unwrap().copies);
+        let response = found.encode();
+        assert_eq!(Findings::decode(&response), Ok(found));
+        liveness.refuse(Findings::decode(&response).unwrap().copies);
         let process = |number| AgentProcess { number, age: Duration::ZERO };
         liveness.until_copy("Web7", process(8)).await;
         let first = timeout(Duration::from_millis(10), liveness.until_copy("Web7", process(7)));
         assert!(first.await.is_err());
-        crate::mangled::survive(&[answer.to_vec()], |bytes| drop(Findings::decode(bytes)));
+        crate::mangled::survive(&[response.to_vec()], |bytes| drop(Findings::decode(bytes)));
     }
 
     #[tokio::test]
@@ -375,15 +375,15 @@ mod tests {
         let liveness = AgentLiveness::new(Clock::start());
         let is_first = async |number| {
             let process = AgentProcess { number, age: Duration::ZERO };
-            timeout(Duration::from_millis(10), liveness.until_first("Web7", process)).await.is_ok()
+            timeout(Duration::from_millis(10), liveness.until_original("Web7", process)).await.is_ok()
         };
         assert!(!is_first(7).await, "no leader has heard it yet");
-        let until = liveness.clock.now().plus(ROUND * 60);
-        let firsts = BTreeMap::from([("web7".to_owned(), 7)]);
-        liveness.settled.send_replace(Settled { firsts, until });
+        let until = liveness.clock.now().plus(REPORT_INTERVAL * 60);
+        let originals = BTreeMap::from([("web7".to_owned(), 7)]);
+        liveness.settled.send_replace(SettledFindings { originals, until });
         assert!(is_first(7).await);
         assert!(!is_first(8).await, "it may run on a copy");
-        liveness.settled.send_replace(Settled { firsts: BTreeMap::new(), until });
+        liveness.settled.send_replace(SettledFindings { originals: BTreeMap::new(), until });
         assert!(is_first(8).await, "it is the only one");
     }
 }

@@ -15,7 +15,7 @@ pub struct NoAddress {
 }
 
 /// Documentation addresses (RFC 5737 and RFC 3849). They stand for any remote host when the kernel selects a route.
-const ANYWHERE: [IpAddr; 2] =
+const ROUTE_PROBES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
 /// The flag of a temporary address, which the kernel replaces every day (RFC 8981).
@@ -26,7 +26,7 @@ const BRIDGES: [&str; 7] = ["docker", "podman", "cni", "virbr", "lxcbr", "lxdbr"
 
 /// An address of this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Own {
+struct LocalAddress {
     ip: IpAddr,
     /// Whether the kernel will replace the address within a day.
     temporary: bool,
@@ -34,7 +34,7 @@ struct Own {
     bridged: bool,
 }
 
-impl Own {
+impl LocalAddress {
     /// Returns whether other hosts can connect to it. They could use an IPv6 link-local address only with the name of an interface.
     fn is_reachable(&self) -> bool {
         let link_local = matches!(self.ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
@@ -44,7 +44,7 @@ impl Own {
 
 /// A host's addresses, and a function that returns the source address for a destination. Tests use simulated hosts.
 struct Host<R> {
-    addresses: Vec<Own>,
+    addresses: Vec<LocalAddress>,
     source_of: R,
 }
 
@@ -60,7 +60,7 @@ pub fn permanent_addresses() -> Vec<(String, IpAddr)> {
     permanent.map(|(name, own)| (name, own.ip)).collect()
 }
 
-fn interfaces() -> Vec<(String, Own)> {
+fn interfaces() -> Vec<(String, LocalAddress)> {
     let temporary = std::fs::read_to_string("/proc/net/if_inet6").map(|text| temporary(&text)).unwrap_or_default();
     let interfaces = getifaddrs().into_iter().flatten();
     let up = interfaces.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
@@ -68,7 +68,8 @@ fn interfaces() -> Vec<(String, Own)> {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         let ip = v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))?;
-        let own = Own { ip, temporary: temporary.contains(&ip), bridged: is_bridge(&interface.interface_name) };
+        let own =
+            LocalAddress { ip, temporary: temporary.contains(&ip), bridged: is_bridge(&interface.interface_name) };
         Some((interface.interface_name, own))
     };
     up.filter_map(own).collect()
@@ -93,7 +94,7 @@ fn temporary(list: &str) -> Vec<IpAddr> {
 }
 
 /// Returns whether a listener that is bound to `listen` accepts connections to `ip`.
-fn takes(listen: SocketAddr, ip: IpAddr) -> bool {
+fn accepts(listen: SocketAddr, ip: IpAddr) -> bool {
     if listen.ip().is_unspecified() { listen.is_ipv6() || ip.is_ipv4() } else { listen.ip() == ip }
 }
 
@@ -101,11 +102,11 @@ fn takes(listen: SocketAddr, ip: IpAddr) -> bool {
 pub fn is_own(address: SocketAddr, listen: SocketAddr) -> bool {
     let ip = address.ip();
     let is_ours = || ip.is_loopback() || this_host().addresses.iter().any(|own| own.ip == ip);
-    address.port() == listen.port() && takes(listen, ip) && (!listen.ip().is_unspecified() || is_ours())
+    address.port() == listen.port() && accepts(listen, ip) && (!listen.ip().is_unspecified() || is_ours())
 }
 
 /// Selects one of a node's addresses, the same on all nodes: the first of the kind that a listener like this node's accepts.
-pub(super) fn common(addresses: impl Iterator<Item = SocketAddr>, listen: SocketAddr) -> Option<SocketAddr> {
+pub(super) fn canonical_address(addresses: impl Iterator<Item = SocketAddr>, listen: SocketAddr) -> Option<SocketAddr> {
     let addresses: Vec<SocketAddr> = addresses.collect();
     let same_kind = addresses.iter().find(|address| listen.is_ipv6() || address.is_ipv4());
     same_kind.or_else(|| addresses.first()).copied()
@@ -130,15 +131,15 @@ pub fn advertised(
 }
 
 /// Returns the first of the known addresses that this host has, with the port of `listen`.
-pub fn kept(known: &[SocketAddr], listen: SocketAddr) -> Option<SocketAddr> {
-    this_host().kept(known, listen)
+pub fn first_owned(known: &[SocketAddr], listen: SocketAddr) -> Option<SocketAddr> {
+    this_host().first_owned(known, listen)
 }
 
 /// Returns the current address of an agent, with the port of `listen`. Its IP address is the earlier one while this host still has it,
 /// and otherwise the source address for connections to a member or to any host. If there is none, the earlier one is kept, and nodes that
 /// cannot reach it report that.
-pub fn advertised_again(before: &str, listen: SocketAddr, members: &[String]) -> String {
-    this_host().advertised_again(before, listen, members)
+pub fn current_address(before: &str, listen: SocketAddr, members: &[String]) -> String {
+    this_host().current_address(before, listen, members)
 }
 
 impl<R: Fn(SocketAddr) -> Option<IpAddr>> Host<R> {
@@ -159,19 +160,19 @@ impl<R: Fn(SocketAddr) -> Option<IpAddr>> Host<R> {
             return Ok(listen);
         }
         let port = listen.port();
-        let anywhere = ANYWHERE.map(|ip| SocketAddr::new(ip, port));
+        let anywhere = ROUTE_PROBES.map(|ip| SocketAddr::new(ip, port));
         let sources = toward.into_iter().chain(anywhere).filter_map(&self.source_of);
-        let source = sources.map(|ip| self.lasting(ip)).find(|ip| takes(listen, *ip));
+        let source = sources.map(|ip| self.permanent(ip)).find(|ip| accepts(listen, *ip));
         // Without a route to any host, the address must be the only one that this host has.
-        source.map_or_else(|| self.only(listen), Ok).map(|ip| SocketAddr::new(ip, port))
+        source.map_or_else(|| self.sole_address(listen), Ok).map(|ip| SocketAddr::new(ip, port))
     }
 
-    fn kept(&self, known: &[SocketAddr], listen: SocketAddr) -> Option<SocketAddr> {
-        let has = |ip: &IpAddr| takes(listen, *ip) && self.addresses.iter().any(|own| own.ip == *ip && !own.bridged);
+    fn first_owned(&self, known: &[SocketAddr], listen: SocketAddr) -> Option<SocketAddr> {
+        let has = |ip: &IpAddr| accepts(listen, *ip) && self.addresses.iter().any(|own| own.ip == *ip && !own.bridged);
         known.iter().map(SocketAddr::ip).find(has).map(|ip| SocketAddr::new(ip, listen.port()))
     }
 
-    fn advertised_again(&self, before: &str, listen: SocketAddr, members: &[String]) -> String {
+    fn current_address(&self, before: &str, listen: SocketAddr, members: &[String]) -> String {
         let Ok(known) = before.parse::<SocketAddr>() else { return before.to_owned() };
         if !listen.ip().is_unspecified() {
             return before.to_owned();
@@ -181,12 +182,12 @@ impl<R: Fn(SocketAddr) -> Option<IpAddr>> Host<R> {
             return SocketAddr::new(known.ip(), listen.port()).to_string();
         }
         let others = members.iter().filter_map(|member| member.parse().ok()).filter(|member| *member != known);
-        let toward = others.into_iter().find(|member| (self.source_of)(*member).is_some_and(|ip| takes(listen, ip)));
+        let toward = others.into_iter().find(|member| (self.source_of)(*member).is_some_and(|ip| accepts(listen, ip)));
         self.advertised(listen, toward).map_or_else(|_| before.to_owned(), |now| now.to_string())
     }
 
     /// Returns the permanent address of the same network in place of a temporary one.
-    fn lasting(&self, ip: IpAddr) -> IpAddr {
+    fn permanent(&self, ip: IpAddr) -> IpAddr {
         let network = |ip: IpAddr| match ip {
             IpAddr::V4(_) => None,
             IpAddr::V6(v6) => Some(v6.to_bits() >> 64),
@@ -197,11 +198,11 @@ impl<R: Fn(SocketAddr) -> Option<IpAddr>> Host<R> {
     }
 
     /// Returns the only address at which this listener can be reached. IPv4 is preferred.
-    fn only(&self, listen: SocketAddr) -> Result<IpAddr, NoAddress> {
+    fn sole_address(&self, listen: SocketAddr) -> Result<IpAddr, NoAddress> {
         let reachable: Vec<IpAddr> =
             self.addresses.iter().filter(|own| own.is_reachable() && !own.temporary).map(|own| own.ip).collect();
         let taken = |v4: bool| {
-            let of_kind = reachable.iter().filter(|ip| ip.is_ipv4() == v4 && takes(listen, **ip));
+            let of_kind = reachable.iter().filter(|ip| ip.is_ipv4() == v4 && accepts(listen, **ip));
             of_kind.copied().collect::<Vec<IpAddr>>()
         };
         let v4 = taken(true);
@@ -243,12 +244,12 @@ mod tests {
     /// Returns a host with these addresses; `~` marks a temporary one, and `#` that of a bridge. If it has a route to other hosts, its source address is the
     /// first one of the same kind.
     fn host(addresses: &[&str], way_out: bool) -> Host<impl Fn(SocketAddr) -> Option<IpAddr>> {
-        let own = |text: &&str| Own {
+        let own = |text: &&str| LocalAddress {
             ip: text.trim_start_matches(['~', '#']).parse().unwrap(),
             temporary: text.starts_with('~'),
             bridged: text.starts_with('#'),
         };
-        let addresses: Vec<Own> = addresses.iter().map(own).collect();
+        let addresses: Vec<LocalAddress> = addresses.iter().map(own).collect();
         let reachable: Vec<IpAddr> = addresses.iter().filter(|own| own.is_reachable()).map(|own| own.ip).collect();
         let source_of =
             move |there: SocketAddr| reachable.iter().find(|ip| way_out && ip.is_ipv4() == there.is_ipv4()).copied();
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_reached_by_the_address_it_sends_from_whatever_its_kind() {
+    fn the_source_address_is_advertised_for_both_families() {
         let (v4, v6) = ("0.0.0.0:8300", "[::]:8300");
         let table = [
             // Columns: addresses, whether there is a route, the listener, and the published address.
@@ -290,17 +291,17 @@ mod tests {
             (&["10.0.0.1", "10.1.0.1"], false, v4, Err("has 10.0.0.1, 10.1.0.1;")),
         ];
         for (addresses, way_out, listen, expected) in table {
-            let told = host(addresses, way_out).advertised(at(listen), None);
-            match (told.map(|address| address.to_string()).map_err(|error| error.to_string()), expected) {
-                (Ok(told), Ok(expected)) => assert_eq!(told, expected, "{addresses:?}"),
+            let reported = host(addresses, way_out).advertised(at(listen), None);
+            match (reported.map(|address| address.to_string()).map_err(|error| error.to_string()), expected) {
+                (Ok(reported), Ok(expected)) => assert_eq!(reported, expected, "{addresses:?}"),
                 (Err(why), Err(expected)) => assert!(why.contains(expected), "{addresses:?}: {why}"),
-                (told, expected) => panic!("{addresses:?} at {listen}: {told:?}, not {expected:?}"),
+                (reported, expected) => panic!("{addresses:?} at {listen}: {reported:?}, not {expected:?}"),
             }
         }
     }
 
     #[test]
-    fn everywhere_is_where_the_host_has_addresses() {
+    fn a_wildcard_listener_covers_the_address_families_of_the_host() {
         let table = [
             (&["127.0.0.1", "::1", "2001:db8:1::1"][..], "0.0.0.0:8300", "[::]:8300"),
             (&["127.0.0.1", "10.0.0.1", "2001:db8:1::1"], "0.0.0.0:8300", "0.0.0.0:8300"),
@@ -324,7 +325,7 @@ mod tests {
     #[test]
     fn a_member_keeps_the_first_known_address_that_its_host_has() {
         let known = ["172.17.0.1:8300", "10.0.0.1:18300", "10.1.0.1:8300"].map(at);
-        let kept = |addresses| host(addresses, true).kept(&known, at("0.0.0.0:8300"));
+        let kept = |addresses| host(addresses, true).first_owned(&known, at("0.0.0.0:8300"));
         assert_eq!(kept(&["#172.17.0.1", "10.1.0.1", "10.0.0.1"]), Some(at("10.0.0.1:8300")));
         assert_eq!(kept(&["#172.17.0.1", "10.1.0.1"]), Some(at("10.1.0.1:8300")));
         assert_eq!(kept(&["#172.17.0.1", "10.2.0.1"]), None);
@@ -348,7 +349,7 @@ mod tests {
     fn an_address_that_the_host_has_lost_is_determined_again() {
         let again = |way_out, before: &str, members: &[&str]| {
             let members: Vec<String> = members.iter().map(|member| (*member).to_owned()).collect();
-            host(&["127.0.0.1", "10.0.0.5"], way_out).advertised_again(before, at("0.0.0.0:8300"), &members)
+            host(&["127.0.0.1", "10.0.0.5"], way_out).current_address(before, at("0.0.0.0:8300"), &members)
         };
         assert_eq!(again(true, "10.0.0.5:8300", &["10.0.0.9:1"]), "10.0.0.5:8300", "it has it");
         assert_eq!(again(true, "10.0.0.5:18300", &["10.0.0.9:1"]), "10.0.0.5:8300", "it listens on another port");
@@ -373,8 +374,12 @@ mod tests {
     #[test]
     fn nodes_agree_on_the_address_of_a_host_that_has_two() {
         let both = || [at("[2001:db8::1]:8300"), at("10.0.0.1:8300")].into_iter();
-        assert_eq!(common(both(), at("0.0.0.0:8300")), Some(at("10.0.0.1:8300")));
-        assert_eq!(common(both(), at("[::]:8300")), Some(at("[2001:db8::1]:8300")));
-        assert_eq!(common(both().take(1), at("0.0.0.0:8300")), Some(at("[2001:db8::1]:8300")), "better than none");
+        assert_eq!(canonical_address(both(), at("0.0.0.0:8300")), Some(at("10.0.0.1:8300")));
+        assert_eq!(canonical_address(both(), at("[::]:8300")), Some(at("[2001:db8::1]:8300")));
+        assert_eq!(
+            canonical_address(both().take(1), at("0.0.0.0:8300")),
+            Some(at("[2001:db8::1]:8300")),
+            "better than none"
+        );
     }
 }

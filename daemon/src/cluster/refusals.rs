@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// First byte of each request. It distinguishes these requests from those about certificates.
-pub const MARK: u8 = b'r';
-const LIST: [u8; 2] = [MARK, 1];
+pub const MESSAGE_TAG: u8 = b'r';
+const LIST: [u8; 2] = [MESSAGE_TAG, 1];
 /// Requests the list, and then its deletion.
-const CLEAR: [u8; 2] = [MARK, 2];
-const ASK_TIMEOUT: Duration = Duration::from_secs(3);
+const CLEAR: [u8; 2] = [MESSAGE_TAG, 2];
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The refusals of one member, or of several. Members send it as JSON.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recorded {
+pub struct RecordedRefusals {
     /// Oldest first.
     pub refusals: Vec<Refusal>,
     /// The number of refusals that were dropped for lack of space.
@@ -29,15 +29,15 @@ pub struct Recorded {
 
 /// The refusals of a cluster.
 #[derive(Debug)]
-pub struct Collected {
+pub struct ClusterRefusals {
     /// Those of the members that answered.
-    pub recorded: Recorded,
+    pub recorded: RecordedRefusals,
     /// The names of the members that did not answer, or whose version does not support the request.
     pub unreached: Vec<String>,
 }
 
 /// Answers the request of another member. `clear` deletes the refusals of this node.
-pub fn answer(request: &[u8], own: &Recorded, clear: impl FnOnce()) -> Bytes {
+pub fn respond(request: &[u8], own: &RecordedRefusals, clear: impl FnOnce()) -> Bytes {
     if request == CLEAR {
         clear();
     }
@@ -45,39 +45,39 @@ pub fn answer(request: &[u8], own: &Recorded, clear: impl FnOnce()) -> Bytes {
 }
 
 /// Adds the refusals of all other members to those of this node.
-pub async fn collect(consensus: &Consensus, own: Recorded) -> Collected {
+pub async fn collect(consensus: &Consensus, own: RecordedRefusals) -> ClusterRefusals {
     let mut lists = vec![own];
     let mut unreached = Vec::new();
-    for (name, answer) in ask_others(consensus, &LIST).await {
-        match answer {
+    for (name, response) in query_others(consensus, &LIST).await {
+        match response {
             Some(recorded) => lists.push(recorded),
             None => unreached.push(name),
         }
     }
-    Collected { recorded: merged(lists), unreached }
+    ClusterRefusals { recorded: merged(lists), unreached }
 }
 
 /// Deletes the refusals of all other members. A member that does not answer keeps its own, and the next list shows them with their times.
 pub async fn clear_others(consensus: &Consensus) {
-    ask_others(consensus, &CLEAR).await;
+    query_others(consensus, &CLEAR).await;
 }
 
 /// Returns the name of each other member, and its response if there is one.
-async fn ask_others(consensus: &Consensus, request: &[u8]) -> Vec<(String, Option<Recorded>)> {
+async fn query_others(consensus: &Consensus, request: &[u8]) -> Vec<(String, Option<RecordedRefusals>)> {
     let status = consensus.status();
     let myself = status.node.id;
-    let mut questions = Vec::new();
+    let mut requests = Vec::new();
     for MemberStatus { peer, .. } in status.members.into_iter().filter(|member| member.peer.id != myself) {
-        questions.push(async move {
-            let answer = consensus.call_member(&peer, request, ASK_TIMEOUT).await.ok();
-            (peer.info.name, answer.and_then(|answer| serde_json::from_slice(&answer).ok()))
+        requests.push(async move {
+            let response = consensus.call_member(&peer, request, REQUEST_TIMEOUT).await.ok();
+            (peer.info.name, response.and_then(|response| serde_json::from_slice(&response).ok()))
         });
     }
-    join_all(questions).await
+    join_all(requests).await
 }
 
 /// Joins lists. The same refusal by several members appears once.
-fn merged(lists: Vec<Recorded>) -> Recorded {
+fn merged(lists: Vec<RecordedRefusals>) -> RecordedRefusals {
     let forgotten = lists.iter().map(|list| list.forgotten).sum();
     let since_ms = lists.iter().try_fold(0, |latest, list| Some(list.since_ms?.max(latest)));
     let mut joined: BTreeMap<[String; 3], Refusal> = BTreeMap::new();
@@ -91,5 +91,5 @@ fn merged(lists: Vec<Recorded>) -> Recorded {
     }
     let mut refusals: Vec<Refusal> = joined.into_values().collect();
     refusals.sort_by(|a, b| a.last.cmp(&b.last));
-    Recorded { refusals, forgotten, since_ms }
+    RecordedRefusals { refusals, forgotten, since_ms }
 }

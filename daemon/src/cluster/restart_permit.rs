@@ -12,9 +12,9 @@ use konsul_state::{StateError, View, WriteRecord, decode_versioned, encode_versi
 const KEY: &[u8] = b"restart-turn";
 const VERSION: u8 = 1;
 /// How long the lock lasts: from the permission to stop until the node has stopped.
-const LASTS_MS: u64 = 30_000;
+const TTL_MS: u64 = 30_000;
 /// Longest time that a lock may have left. A later end comes from a host with a wrong clock, and does not delay other members.
-const LASTS_MS_MAX: u64 = 4 * LASTS_MS;
+const TTL_MS_MAX: u64 = 4 * TTL_MS;
 /// How often taking the lock is tried. Members that ask at the same time get it one after the other.
 const ATTEMPTS_MAX: usize = 10;
 
@@ -29,7 +29,7 @@ pub struct RestartPermit {
 
 /// The reason why this node does not have the lock.
 #[derive(Debug, thiserror::Error)]
-pub enum TurnError {
+pub enum RestartLockError {
     #[error("read the restart lock")]
     State(#[from] StateError),
     #[error("read the restart lock")]
@@ -48,56 +48,55 @@ impl RestartPermit {
     /// Returns how long the lock still lasts; `None`: it has expired or was released.
     fn left_ms(&self, now_ms: u64) -> Option<u64> {
         let left = self.until_ms.checked_sub(now_ms)?;
-        (1..=LASTS_MS_MAX).contains(&left).then_some(left)
+        (1..=TTL_MS_MAX).contains(&left).then_some(left)
     }
 }
 
 /// Returns the last lock and the index of its record.
-fn last(view: &View) -> Result<(Option<RestartPermit>, u64), StateError> {
+fn read_lock(view: &View) -> Result<(Option<RestartPermit>, u64), StateError> {
     let Some((record, index)) = view.record(KEY)? else { return Ok((None, 0)) };
-    let turn = decode_versioned(VERSION, "restart lock", record);
-    let turn = turn.map_err(|source| StateError::Record { table: "records", source })?;
-    Ok((Some(turn), index.get()))
+    let lock = decode_versioned(VERSION, "restart lock", record);
+    let lock = lock.map_err(|source| StateError::Record { table: "records", source })?;
+    Ok((Some(lock), index.get()))
 }
 
 /// Takes the lock for this node, unless another node holds it. A second call renews it.
-pub async fn take(consensus: &Consensus, now_ms: u64) -> Result<RestartPermit, TurnError> {
+pub async fn acquire(consensus: &Consensus, now_ms: u64) -> Result<RestartPermit, RestartLockError> {
     let identity = consensus.identity();
     for _ in 0..ATTEMPTS_MAX {
         // Read with the leader's confirmation, because the state of this node may be out of date.
         let permit = consensus.permit(Consistency::Leader).await?;
-        let (held, index) = last(&consensus.view(&permit)?)?;
+        let (held, index) = read_lock(&consensus.view(&permit)?)?;
         if let Some(held) = held.filter(|held| held.node_id != identity.node_id)
             && let Some(left_ms) = held.left_ms(now_ms)
         {
-            return Err(TurnError::Held { name: held.name, for_s: left_ms.div_ceil(1_000) });
+            return Err(RestartLockError::Held { name: held.name, for_s: left_ms.div_ceil(1_000) });
         }
-        let turn =
-            RestartPermit { node_id: identity.node_id, name: identity.name.clone(), until_ms: now_ms + LASTS_MS };
-        if write(consensus, &turn, index).await? {
-            return Ok(turn);
+        let lock = RestartPermit { node_id: identity.node_id, name: identity.name.clone(), until_ms: now_ms + TTL_MS };
+        if write(consensus, &lock, index).await? {
+            return Ok(lock);
         }
     }
-    Err(TurnError::Busy)
+    Err(RestartLockError::Busy)
 }
 
 /// Releases the lock after this node is healthy again. Does nothing if this node does not hold it.
-pub async fn give_back(consensus: &Consensus) -> Result<(), TurnError> {
+pub async fn release(consensus: &Consensus) -> Result<(), RestartLockError> {
     for _ in 0..ATTEMPTS_MAX {
         let permit = consensus.permit(Consistency::Leader).await?;
-        let (held, index) = last(&consensus.view(&permit)?)?;
+        let (held, index) = read_lock(&consensus.view(&permit)?)?;
         let own = held.filter(|held| held.node_id == consensus.identity().node_id && held.until_ms > 0);
         let Some(own) = own else { return Ok(()) };
         if write(consensus, &RestartPermit { until_ms: 0, ..own }, index).await? {
             return Ok(());
         }
     }
-    Err(TurnError::Busy)
+    Err(RestartLockError::Busy)
 }
 
 /// Writes the lock. Returns false if another member changed it since `index`.
-async fn write(consensus: &Consensus, turn: &RestartPermit, index: u64) -> Result<bool, ProposeError> {
-    let value = encode_versioned(VERSION, turn);
+async fn write(consensus: &Consensus, lock: &RestartPermit, index: u64) -> Result<bool, ProposeError> {
+    let value = encode_versioned(VERSION, lock);
     Ok(consensus.propose(&WriteRecord { key: KEY, value: &value, index }).await?.outcome)
 }
 
@@ -105,30 +104,30 @@ async fn write(consensus: &Consensus, turn: &RestartPermit, index: u64) -> Resul
 mod tests {
     use super::*;
 
-    fn turn(until_ms: u64) -> RestartPermit {
+    fn permit_until(until_ms: u64) -> RestartPermit {
         RestartPermit { node_id: 3, name: "n3".to_owned(), until_ms }
     }
 
     #[test]
-    fn a_turn_survives_the_record() {
-        for turn in [turn(0), turn(1_800_000_000_000)] {
-            assert_eq!(decode_versioned(VERSION, "turn", &encode_versioned(VERSION, &turn)), Ok(turn));
+    fn a_restart_lock_round_trips() {
+        for lock in [permit_until(0), permit_until(1_800_000_000_000)] {
+            assert_eq!(decode_versioned(VERSION, "turn", &encode_versioned(VERSION, &lock)), Ok(lock));
         }
     }
 
     #[test]
-    fn a_turn_expires_and_a_wrong_clock_delays_no_other_node() {
+    fn a_restart_lock_expires_even_with_a_wrong_clock() {
         let now = 1_800_000_000_000;
         let table = [
             (0, None),
             (now, None),
             (now + 1, Some(1)),
-            (now + LASTS_MS, Some(LASTS_MS)),
-            (now + LASTS_MS_MAX, Some(LASTS_MS_MAX)),
-            (now + LASTS_MS_MAX + 1, None),
+            (now + TTL_MS, Some(TTL_MS)),
+            (now + TTL_MS_MAX, Some(TTL_MS_MAX)),
+            (now + TTL_MS_MAX + 1, None),
         ];
         for (until_ms, left) in table {
-            assert_eq!(turn(until_ms).left_ms(now), left, "{until_ms}");
+            assert_eq!(permit_until(until_ms).left_ms(now), left, "{until_ms}");
         }
     }
 }

@@ -92,17 +92,17 @@ impl TakeOver {
 
 /// The fork at the end of the response to a joining node, where versions before 0.4.0 ignore it. `None`: the sender knows none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ToldFork(pub Option<Fork>);
+pub struct ReportedFork(pub Option<Fork>);
 
-impl ToldFork {
+impl ReportedFork {
     /// Returns the fork with which this epoch began. A recovery by an earlier version leaves the record of the recovery before it.
-    pub fn of(view: &View, epoch: u32) -> Result<ToldFork, StateError> {
+    pub fn of(view: &View, epoch: u32) -> Result<ReportedFork, StateError> {
         let last = TakeOver::read(view)?.filter(|(take_over, _)| take_over.epoch == epoch);
-        Ok(ToldFork(last.map(|(take_over, _)| take_over.fork)))
+        Ok(ReportedFork(last.map(|(take_over, _)| take_over.fork)))
     }
 }
 
-impl Encode for ToldFork {
+impl Encode for ReportedFork {
     fn put(&self, to: &mut Writer) {
         if let Some(fork) = &self.0 {
             fork.put(to);
@@ -110,9 +110,9 @@ impl Encode for ToldFork {
     }
 }
 
-impl Decode<'_> for ToldFork {
-    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ToldFork, DecodeError> {
-        Ok(ToldFork(if from.rest().is_empty() { None } else { Some(Fork::get(from, name)?) }))
+impl Decode<'_> for ReportedFork {
+    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ReportedFork, DecodeError> {
+        Ok(ReportedFork(if from.rest().is_empty() { None } else { Some(Fork::get(from, name)?) }))
     }
 }
 
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_take_over_keeps_its_bytes() {
+    fn the_encoding_of_a_take_over_does_not_change() {
         let former = vec![FormerMember { name: "n1".to_owned(), rpc: "h:1".to_owned(), separate_since_ms: Some(9) }];
         let take_over = TakeOver { epoch: 2, time_ms: 7, fork: Fork { epoch: 1, term: 3, index: 300 }, former };
         let dir = tempfile::tempdir().unwrap();

@@ -24,14 +24,14 @@ pub const PROOF_BYTES: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signer {
     /// The node that requests something.
-    Asker,
+    Requester,
     /// The node that grants it. It signs only with a bootstrap token, where both sides prove the secret.
-    Answerer,
+    Responder,
 }
 
 /// The connection and the request that a proof is valid for.
 #[derive(Debug, Clone, Copy)]
-pub struct Bound<'a> {
+pub struct ProofBinding<'a> {
     /// Keying material of this TLS connection, exported by both ends.
     pub exporter: &'a [u8; EXPORTER_BYTES],
     /// The request, without the proof.
@@ -61,8 +61,8 @@ pub fn public_key(token: &Token) -> [u8; 32] {
 }
 
 /// Proves the secret to the other end of this connection, for this request only.
-pub fn prove(token: &Token, signer: Signer, bound: Bound<'_>) -> [u8; PROOF_BYTES] {
-    let signature = key_pair(token).sign(&signed(signer, bound));
+pub fn prove(token: &Token, signer: Signer, bound: ProofBinding<'_>) -> [u8; PROOF_BYTES] {
+    let signature = key_pair(token).sign(&signing_input(signer, bound));
     signature.as_ref().try_into().expect("an Ed25519 signature has 64 bytes")
 }
 
@@ -72,16 +72,21 @@ fn key_pair(token: &Token) -> Ed25519KeyPair {
 }
 
 /// Checks whether the other end of this connection holds the secret for this public key.
-pub fn verify_proof(public_key: &[u8; 32], signer: Signer, bound: Bound<'_>, proof: &[u8]) -> Result<(), BadProof> {
+pub fn verify_proof(
+    public_key: &[u8; 32],
+    signer: Signer,
+    bound: ProofBinding<'_>,
+    proof: &[u8],
+) -> Result<(), BadProof> {
     let key = UnparsedPublicKey::new(&ED25519, public_key);
-    key.verify(&signed(signer, bound), proof).map_err(|_unspecified| BadProof)
+    key.verify(&signing_input(signer, bound), proof).map_err(|_unspecified| BadProof)
 }
 
 /// Returns the bytes to sign. Every part has a fixed length, so different inputs never give the same bytes.
-fn signed(signer: Signer, bound: Bound<'_>) -> Vec<u8> {
+fn signing_input(signer: Signer, bound: ProofBinding<'_>) -> Vec<u8> {
     let signer = match signer {
-        Signer::Asker => 1,
-        Signer::Answerer => 2,
+        Signer::Requester => 1,
+        Signer::Responder => 2,
     };
     let request: [u8; 32] = Sha256::digest(bound.request).into();
     [PROOF_CONTEXT, &[signer], bound.exporter, &request].concat()
@@ -96,8 +101,8 @@ mod tests {
     const PIN: [u8; 32] = [7; 32];
     const EXPORTER: [u8; 32] = [3; 32];
 
-    fn bound<'a>(exporter: &'a [u8; 32], request: &'a [u8]) -> Bound<'a> {
-        Bound { exporter, request }
+    fn bound<'a>(exporter: &'a [u8; 32], request: &'a [u8]) -> ProofBinding<'a> {
+        ProofBinding { exporter, request }
     }
 
     /// Clusters store these keys, and nodes of other versions verify these proofs.
@@ -105,7 +110,7 @@ mod tests {
     fn keys_and_proofs_of_version_1_do_not_change() {
         let token = Token::from_random(Purpose::Join { pin: PIN }, Vec::new(), &[9; RANDOM_BYTES]);
         assert_eq!(hex(&public_key(&token)), "6f99f77c1b640bbe4761c885ece175856776726f096df0e3fe120eff2e6662ae");
-        let proof = prove(&token, Signer::Asker, bound(&EXPORTER, b"request"));
+        let proof = prove(&token, Signer::Requester, bound(&EXPORTER, b"request"));
         assert_eq!(hex(&Sha256::digest(proof)), "42b7a0467951bd025637f30296bc780c1acec7c05e8a7915391ba6a2b250ce0e");
     }
 
@@ -115,16 +120,16 @@ mod tests {
         let token = generate(Purpose::Join { pin: PIN }, Vec::new(), &random).unwrap();
         let other = generate(Purpose::Join { pin: PIN }, Vec::new(), &random).unwrap();
         let (key, here) = (public_key(&token), bound(&EXPORTER, b"request"));
-        let proof = prove(&token, Signer::Asker, here);
-        assert_eq!(verify_proof(&key, Signer::Asker, here, &proof), Ok(()));
+        let proof = prove(&token, Signer::Requester, here);
+        assert_eq!(verify_proof(&key, Signer::Requester, here, &proof), Ok(()));
         let refused = [
-            verify_proof(&key, Signer::Answerer, here, &proof),
-            verify_proof(&key, Signer::Asker, bound(&[4; 32], b"request"), &proof),
-            verify_proof(&key, Signer::Asker, bound(&EXPORTER, b"request "), &proof),
-            verify_proof(&public_key(&other), Signer::Asker, here, &proof),
-            verify_proof(&key, Signer::Asker, here, &proof[1..]),
-            verify_proof(&key, Signer::Asker, here, b""),
-            verify_proof(&[0xff; 32], Signer::Asker, here, &proof),
+            verify_proof(&key, Signer::Responder, here, &proof),
+            verify_proof(&key, Signer::Requester, bound(&[4; 32], b"request"), &proof),
+            verify_proof(&key, Signer::Requester, bound(&EXPORTER, b"request "), &proof),
+            verify_proof(&public_key(&other), Signer::Requester, here, &proof),
+            verify_proof(&key, Signer::Requester, here, &proof[1..]),
+            verify_proof(&key, Signer::Requester, here, b""),
+            verify_proof(&[0xff; 32], Signer::Requester, here, &proof),
         ];
         assert_eq!(refused, [Err(BadProof); 7]);
     }

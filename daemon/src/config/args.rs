@@ -1,7 +1,7 @@
 //! The command line of konsuld.
 
 use super::keys;
-use super::settings::{Given, Origin, Problem};
+use super::settings::{Assignment, Origin, Problem};
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 
@@ -181,16 +181,16 @@ impl Args {
     }
 
     /// Returns the settings that flags give, and the problems with them.
-    pub(super) fn given(&self) -> (Vec<Given>, Vec<Problem>) {
+    pub(super) fn settings(&self) -> (Vec<Assignment>, Vec<Problem>) {
         let (mut given, mut problems) = (Vec::new(), Vec::new());
-        for (flag, path, text) in self.named().into_iter().chain(self.set()) {
+        for (flag, path, text) in self.named_flags().into_iter().chain(self.set()) {
             let origin = Origin::Flag { name: flag };
             let Some(key) = keys::find(&path) else {
-                problems.push(Problem::at(&origin, keys::unknown(&path)));
+                problems.push(Problem::at(&origin, keys::unknown_key_error(&path)));
                 continue;
             };
             match key.kind.raw_of_text(&text) {
-                Ok(raw) => given.push(Given { key, raw, origin }),
+                Ok(raw) => given.push(Assignment { key, raw, origin }),
                 Err(bad) => problems.push(Problem::at(&origin, format!("`{path}` {}", bad.text))),
             }
         }
@@ -198,7 +198,7 @@ impl Args {
     }
 
     /// Returns the flag, the key and the value of each setting that has a flag of its own.
-    fn named(&self) -> Vec<(String, String, String)> {
+    fn named_flags(&self) -> Vec<(String, String, String)> {
         let list = |texts: &[String]| (!texts.is_empty()).then(|| texts.join(","));
         let flags = [
             ("--data-dir", keys::STORAGE_DATA_DIR.path, self.data_dir.clone()),

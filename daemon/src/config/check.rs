@@ -12,13 +12,13 @@ const CREDENTIALS: &str = "/run/credentials";
 /// Returns the warnings, or all mistakes if there are any.
 pub(super) fn files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
     let definitions = Definitions::read_as_node(&config.agent.services_dir, &config.storage.data_dir);
-    let mut warnings = unread_certificates(config);
+    let mut warnings = certificate_problems(config);
     if definitions.has_scripts() && config.agent.scripts == ScriptChecks::Off {
         let text = "service files have script checks, which are critical until you set agent.script_checks = \"files\"";
         warnings.push(Problem::in_section("agent", text.to_owned()));
     }
-    let mut mistakes: Vec<Problem> = definitions.mistakes.into_iter().map(Problem::in_definitions).collect();
-    for (section, error) in [("tls", of_nodes(config)), ("https", of_clients(config))] {
+    let mut mistakes: Vec<Problem> = definitions.errors.into_iter().map(Problem::in_definitions).collect();
+    for (section, error) in [("tls", peer_tls_error(config)), ("https", client_tls_error(config))] {
         match error {
             None => {}
             Some(error) if is_hidden(&error) => {
@@ -42,7 +42,7 @@ pub(super) fn files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
     if mistakes.is_empty() { Ok(warnings) } else { Err(mistakes) }
 }
 
-fn unread_certificates(config: &Config) -> Vec<Problem> {
+fn certificate_problems(config: &Config) -> Vec<Problem> {
     let https = &config.http.https.tls;
     let of_nodes = config.tls.files.iter().flat_map(|files| [&files.cert_file, &files.ca_file]);
     let of_clients = https.files.iter().map(|files| &files.cert_file).chain(&https.client_ca_file);
@@ -50,8 +50,8 @@ fn unread_certificates(config: &Config) -> Vec<Problem> {
     paths.filter_map(|(section, path)| Some(Problem::in_section(section, skipped_cert_warning(path)?))).collect()
 }
 
-fn of_nodes(config: &Config) -> Option<TlsError> {
-    let is_used = !config.has_own_authority() && config.tls.mode != TlsMode::Off;
+fn peer_tls_error(config: &Config) -> Option<TlsError> {
+    let is_used = !config.has_own_ca() && config.tls.mode != TlsMode::Off;
     let files = config.tls.files.clone().filter(|_| is_used)?;
     // Other nodes make the same checks as a reload.
     let opened = Tls::open(files.clone()).and_then(|tls| tls.stage(files.clone()).map(|_| tls.name()));
@@ -65,7 +65,7 @@ fn of_nodes(config: &Config) -> Option<TlsError> {
     }
 }
 
-fn of_clients(config: &Config) -> Option<TlsError> {
+fn client_tls_error(config: &Config) -> Option<TlsError> {
     let https = &config.http.https;
     let is_served = !https.listen.is_empty() || !https.issuer_listen.is_empty();
     is_served.then(|| ClientTls::open(https.tls.clone(), None).err()).flatten()

@@ -3,10 +3,10 @@
 use super::hint::did_you_mean;
 use super::keys::{self, KEYS, Key};
 use super::raw::Raw;
-use super::settings::{Given, Origin, Problem};
+use super::settings::{Assignment, Origin, Problem};
 
 /// Variables of konsulctl and of the units for backups and notifications, which may be set in the same environment.
-const OF_OTHER_PROGRAMS: [&str; 15] = [
+const TOOL_VARIABLES: [&str; 15] = [
     "KONSUL_HTTP_ADDR",
     "KONSUL_HTTP_TOKEN",
     "KONSUL_CACERT",
@@ -27,7 +27,7 @@ const OF_OTHER_PROGRAMS: [&str; 15] = [
 const PREFIX: &str = "KONSUL_";
 
 /// The present meaning of a variable of an earlier release.
-enum Meaning {
+enum LegacyMeaning {
     /// Another name of this key.
     Key(&'static Key),
     /// The key `tls.min_version`, with values such as `TLSv1.3`.
@@ -41,32 +41,32 @@ enum Meaning {
 }
 
 #[rustfmt::skip]
-const EARLIER: [(&str, Meaning); 19] = [
-    ("KONSUL_RAFT_TLS_ENABLED", Meaning::TlsEnabled),
-    ("KONSUL_RAFT_TLS_CERT_FILE", Meaning::Key(&keys::TLS_CERT_FILE.key)),
-    ("KONSUL_RAFT_TLS_KEY_FILE", Meaning::Key(&keys::TLS_KEY_FILE.key)),
-    ("KONSUL_RAFT_TLS_CA_FILE", Meaning::Key(&keys::TLS_CA_FILE.key)),
-    ("KONSUL_RAFT_TLS_MIN_VERSION", Meaning::TlsVersion),
-    ("KONSUL_RAFT_TLS_VERIFY_PEER", Meaning::AlwaysOn("any client could act as a node and change all data")),
-    ("KONSUL_RAFT_DISCOVERY_METHOD", Meaning::Key(&keys::DISCOVERY_METHODS.key)),
-    ("KONSUL_RAFT_DISCOVERY_DNS_DOMAIN", Meaning::Key(&keys::DISCOVERY_DNS_DOMAIN.key)),
-    ("KONSUL_RAFT_DISCOVERY_DNS_PORT", Meaning::Key(&keys::DISCOVERY_DNS_PORT.key)),
-    ("KONSUL_RAFT_DISCOVERY_SEEDS", Meaning::Key(&keys::DISCOVERY_SEEDS.key)),
-    ("KONSUL_RAFT_DISCOVERY_AWS_REGION", Meaning::Key(&keys::DISCOVERY_AWS_REGION.key)),
-    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_KEY", Meaning::Key(&keys::DISCOVERY_AWS_TAG_KEY.key)),
-    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_VALUE", Meaning::Key(&keys::DISCOVERY_AWS_TAG_VALUE.key)),
-    ("KONSUL_RAFT_SNAPSHOT_RESTORE_ON_STARTUP", Meaning::AlwaysOn("the log no longer contains the entries before the \
+const LEGACY_VARIABLES: [(&str, LegacyMeaning); 19] = [
+    ("KONSUL_RAFT_TLS_ENABLED", LegacyMeaning::TlsEnabled),
+    ("KONSUL_RAFT_TLS_CERT_FILE", LegacyMeaning::Key(&keys::TLS_CERT_FILE.key)),
+    ("KONSUL_RAFT_TLS_KEY_FILE", LegacyMeaning::Key(&keys::TLS_KEY_FILE.key)),
+    ("KONSUL_RAFT_TLS_CA_FILE", LegacyMeaning::Key(&keys::TLS_CA_FILE.key)),
+    ("KONSUL_RAFT_TLS_MIN_VERSION", LegacyMeaning::TlsVersion),
+    ("KONSUL_RAFT_TLS_VERIFY_PEER", LegacyMeaning::AlwaysOn("any client could act as a node and change all data")),
+    ("KONSUL_RAFT_DISCOVERY_METHOD", LegacyMeaning::Key(&keys::DISCOVERY_METHODS.key)),
+    ("KONSUL_RAFT_DISCOVERY_DNS_DOMAIN", LegacyMeaning::Key(&keys::DISCOVERY_DNS_DOMAIN.key)),
+    ("KONSUL_RAFT_DISCOVERY_DNS_PORT", LegacyMeaning::Key(&keys::DISCOVERY_DNS_PORT.key)),
+    ("KONSUL_RAFT_DISCOVERY_SEEDS", LegacyMeaning::Key(&keys::DISCOVERY_SEEDS.key)),
+    ("KONSUL_RAFT_DISCOVERY_AWS_REGION", LegacyMeaning::Key(&keys::DISCOVERY_AWS_REGION.key)),
+    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_KEY", LegacyMeaning::Key(&keys::DISCOVERY_AWS_TAG_KEY.key)),
+    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_VALUE", LegacyMeaning::Key(&keys::DISCOVERY_AWS_TAG_VALUE.key)),
+    ("KONSUL_RAFT_SNAPSHOT_RESTORE_ON_STARTUP", LegacyMeaning::AlwaysOn("the log no longer contains the entries before the \
                                                                    snapshot")),
-    ("KONSUL_RAFT_SNAPSHOT_VALIDATION_ENABLED", Meaning::AlwaysOn("a damaged snapshot would become the state")),
-    ("KONSUL_RAFT_SNAPSHOT_CHECKSUM_ALGORITHM", Meaning::Sha256),
-    ("KONSUL_RAFT_QUORUM_CHECK_ENABLED", Meaning::AlwaysOn("a leader without a quorum would lose acknowledged writes")),
-    ("KONSUL_RAFT_LEADERSHIP_LEASE_ENFORCEMENT", Meaning::AlwaysOn("an old leader would answer reads with outdated data")),
-    ("KONSUL_RAFT_STEPDOWN_ON_PARTITION", Meaning::AlwaysOn("two nodes would act as the leader")),
+    ("KONSUL_RAFT_SNAPSHOT_VALIDATION_ENABLED", LegacyMeaning::AlwaysOn("a damaged snapshot would become the state")),
+    ("KONSUL_RAFT_SNAPSHOT_CHECKSUM_ALGORITHM", LegacyMeaning::Sha256),
+    ("KONSUL_RAFT_QUORUM_CHECK_ENABLED", LegacyMeaning::AlwaysOn("a leader without a quorum would lose acknowledged writes")),
+    ("KONSUL_RAFT_LEADERSHIP_LEASE_ENFORCEMENT", LegacyMeaning::AlwaysOn("an old leader would answer reads with outdated data")),
+    ("KONSUL_RAFT_STEPDOWN_ON_PARTITION", LegacyMeaning::AlwaysOn("two nodes would act as the leader")),
 ];
 
 /// The settings that the environment gives.
 pub(super) struct Environment {
-    pub(super) given: Vec<Given>,
+    pub(super) assignments: Vec<Assignment>,
     /// The variable of an earlier release that switches TLS off, if there is one.
     pub(super) tls_off: Option<Origin>,
     pub(super) problems: Vec<Problem>,
@@ -77,18 +77,20 @@ pub(super) struct Environment {
 /// Reads the variables that start with `KONSUL_`. Unknown variables are ignored with a warning: other programs use this prefix too,
 /// so they must not stop the node.
 pub(super) fn read(variables: impl IntoIterator<Item = (String, String)>) -> Environment {
-    let mut environment = Environment { given: Vec::new(), tls_off: None, problems: Vec::new(), warnings: Vec::new() };
+    let mut environment =
+        Environment { assignments: Vec::new(), tls_off: None, problems: Vec::new(), warnings: Vec::new() };
     let mut ours: Vec<(String, String)> = variables.into_iter().filter(|(name, _)| name.starts_with(PREFIX)).collect();
     ours.sort();
-    let (of_services, ours): (Vec<_>, Vec<_>) = ours.into_iter().partition(|(name, value)| is_of_service(name, value));
-    environment.warnings.extend(of_services.first().map(|(name, _)| about_services(name, of_services.len())));
+    let (of_services, ours): (Vec<_>, Vec<_>) =
+        ours.into_iter().partition(|(name, value)| is_service_link(name, value));
+    environment.warnings.extend(of_services.first().map(|(name, _)| service_link_warning(name, of_services.len())));
     for (name, value) in ours {
         let origin = Origin::Variable { name: name.clone() };
         if let Some(key) = KEYS.iter().find(|key| key.variable() == name) {
-            environment.give(key, &value, origin);
-        } else if let Some((_, meaning)) = EARLIER.iter().find(|(earlier, _)| *earlier == name) {
-            environment.give_earlier(meaning, &value, origin);
-        } else if !OF_OTHER_PROGRAMS.contains(&name.as_str()) {
+            environment.set(key, &value, origin);
+        } else if let Some((_, meaning)) = LEGACY_VARIABLES.iter().find(|(earlier, _)| *earlier == name) {
+            environment.set_legacy(meaning, &value, origin);
+        } else if !TOOL_VARIABLES.contains(&name.as_str()) {
             environment.warnings.push(Problem::at(&origin, unknown(&name)));
         }
     }
@@ -102,7 +104,7 @@ fn unknown(name: &str) -> String {
     let hint = match KEYS.iter().find(without_section) {
         Some(key) => format!("did you mean `{}`?", key.variable()),
         None => {
-            let earlier = EARLIER.iter().map(|(name, _)| *name);
+            let earlier = LEGACY_VARIABLES.iter().map(|(name, _)| *name);
             let known: Vec<&str> = variables.iter().map(String::as_str).chain(earlier).collect();
             did_you_mean(name, &known)
         }
@@ -112,7 +114,7 @@ fn unknown(name: &str) -> String {
 
 /// Returns whether Kubernetes or Docker has set this variable, to publish the address of a service whose name begins with "konsul":
 /// `KONSUL_PORT=tcp://10.96.0.10:8500`, `KONSUL_SERVICE_HOST`, `KONSUL_PORT_8500_TCP_ADDR`.
-fn is_of_service(name: &str, value: &str) -> bool {
+fn is_service_link(name: &str, value: &str) -> bool {
     let mut words = name.split('_').skip_while(|word| *word != "PORT").skip(1);
     let of_port = words.next().is_some_and(|port| port.parse::<u16>().is_ok())
         && words.next().is_some_and(|protocol| matches!(protocol, "TCP" | "UDP" | "SCTP"));
@@ -121,7 +123,7 @@ fn is_of_service(name: &str, value: &str) -> bool {
     of_port || of_service || name.ends_with("_PORT") && is_url
 }
 
-fn about_services(first: &str, count: usize) -> Problem {
+fn service_link_warning(first: &str, count: usize) -> Problem {
     let others = if count > 1 { format!(", as do {} others", count - 1) } else { String::new() };
     let text = format!(
         "contains the address of a service{others}. It is not a setting and is ignored; in Kubernetes, \
@@ -131,26 +133,30 @@ fn about_services(first: &str, count: usize) -> Problem {
 }
 
 impl Environment {
-    fn give(&mut self, key: &'static Key, text: &str, origin: Origin) {
+    fn set(&mut self, key: &'static Key, text: &str, origin: Origin) {
         match key.kind.raw_of_text(text) {
-            Ok(raw) => self.given.push(Given { key, raw, origin }),
+            Ok(raw) => self.assignments.push(Assignment { key, raw, origin }),
             Err(bad) => self.problems.push(Problem::at(&origin, format!("`{}` {}", key.path, bad.text))),
         }
     }
 
-    fn give_earlier(&mut self, meaning: &Meaning, text: &str, origin: Origin) {
+    fn set_legacy(&mut self, meaning: &LegacyMeaning, text: &str, origin: Origin) {
         match meaning {
-            Meaning::Key(key) => self.give(key, text, origin),
-            Meaning::TlsVersion => {
+            LegacyMeaning::Key(key) => self.set(key, text, origin),
+            LegacyMeaning::TlsVersion => {
                 let plain = text.trim_start_matches(|c: char| c.is_ascii_alphabetic());
-                self.given.push(Given { key: &keys::TLS_MIN_VERSION.key, raw: Raw::Text(plain.into()), origin });
+                self.assignments.push(Assignment {
+                    key: &keys::TLS_MIN_VERSION.key,
+                    raw: Raw::Text(plain.into()),
+                    origin,
+                });
             }
-            Meaning::TlsEnabled => match boolean(text) {
+            LegacyMeaning::TlsEnabled => match boolean(text) {
                 Some(true) => {}
                 Some(false) => self.tls_off = Some(origin),
                 None => self.problems.push(Problem::at(&origin, not_boolean(text))),
             },
-            Meaning::AlwaysOn(reason) => match boolean(text) {
+            LegacyMeaning::AlwaysOn(reason) => match boolean(text) {
                 Some(true) => {}
                 Some(false) => {
                     let text = format!("this cannot be disabled: {reason}; remove the variable");
@@ -158,7 +164,7 @@ impl Environment {
                 }
                 None => self.problems.push(Problem::at(&origin, not_boolean(text))),
             },
-            Meaning::Sha256 => {
+            LegacyMeaning::Sha256 => {
                 if !matches!(text.to_ascii_lowercase().as_str(), "sha256" | "sha-256") {
                     let text = format!(
                         "snapshots are verified with sha256, and \"{text}\" is not supported; remove the variable"

@@ -2,14 +2,14 @@
 
 use super::keys;
 use super::raw::Lines;
-use super::settings::{Given, Origin, Problem};
+use super::settings::{Assignment, Origin, Problem};
 use std::borrow::Cow;
 use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 /// Returns all settings of the file, and all problems that are found without interpreting values.
-pub(super) fn read(path: &Path, text: &str) -> (Vec<Given>, Vec<Problem>) {
+pub(super) fn read(path: &Path, text: &str) -> (Vec<Assignment>, Vec<Problem>) {
     let lines = Lines(text);
     let at = |line: usize| Origin::File { path: path.to_owned(), line };
     let (document, errors) = DeTable::parse_recoverable(text);
@@ -20,27 +20,27 @@ pub(super) fn read(path: &Path, text: &str) -> (Vec<Given>, Vec<Problem>) {
         };
         return (Vec::new(), errors.iter().map(problem).collect());
     }
-    let mut reading = Reading { lines, path, given: Vec::new(), problems: Vec::new() };
+    let mut reading = FileParser { lines, path, assignments: Vec::new(), problems: Vec::new() };
     for (name, content) in document.get_ref() {
         reading.section(name, content);
     }
-    (reading.given, reading.problems)
+    (reading.assignments, reading.problems)
 }
 
-struct Reading<'t> {
+struct FileParser<'t> {
     lines: Lines<'t>,
     path: &'t Path,
-    given: Vec<Given>,
+    assignments: Vec<Assignment>,
     problems: Vec<Problem>,
 }
 
-impl Reading<'_> {
-    fn at(&self, offset: usize) -> Origin {
+impl FileParser<'_> {
+    fn origin_at(&self, offset: usize) -> Origin {
         Origin::File { path: self.path.to_owned(), line: self.lines.of(offset) }
     }
 
     fn section(&mut self, name: &Spanned<Cow<'_, str>>, content: &Spanned<DeValue<'_>>) {
-        let origin = self.at(name.span().start);
+        let origin = self.origin_at(name.span().start);
         let name = name.get_ref();
         let known = keys::SECTIONS.iter().any(|(known, _)| known == name);
         match content.get_ref() {
@@ -53,15 +53,15 @@ impl Reading<'_> {
                 let text = format!("`{name}` is a section: write [{name}] and its keys below");
                 self.problems.push(Problem::at(&origin, text));
             }
-            _value => self.problems.push(Problem::at(&origin, keys::unknown(name))),
+            _value => self.problems.push(Problem::at(&origin, keys::unknown_key_error(name))),
         }
     }
 
     fn key(&mut self, path: &str, offset: usize, value: &Spanned<DeValue<'_>>) {
-        let origin = self.at(offset);
+        let origin = self.origin_at(offset);
         match keys::find(path) {
-            Some(key) => self.given.push(Given { key, raw: self.lines.node(value).raw, origin }),
-            None => self.problems.push(Problem::at(&origin, keys::unknown(path))),
+            Some(key) => self.assignments.push(Assignment { key, raw: self.lines.node(value).raw, origin }),
+            None => self.problems.push(Problem::at(&origin, keys::unknown_key_error(path))),
         }
     }
 }

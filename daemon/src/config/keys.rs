@@ -117,11 +117,11 @@ const fn millis(min: u64, max: u64) -> Kind {
 }
 
 /// Defaults for the missing part of an address that has only a port or only an IP address.
-const FOR_PEERS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 8300);
-const FOR_HTTPS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8501);
-const FOR_ISSUERS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8443);
-const FOR_CLIENTS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8500);
-pub(super) const FOR_RESOLVERS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8600);
+const DEFAULT_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 8300);
+const DEFAULT_HTTPS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8501);
+const DEFAULT_ISSUER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8443);
+const DEFAULT_HTTP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8500);
+pub(super) const DEFAULT_DNS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8600);
 
 /// Declares a constant for each key, and the list of all.
 macro_rules! keys {
@@ -195,7 +195,7 @@ keys! {
           "in the background. A node that differs from the majority is fenced: it answers no clients until its data is",
           "correct again. \"0s\": only on `konsulctl cluster compare`."]),
 
-    PEER_LISTEN: SocketAddr = key("peer.listen", Kind::Address(FOR_PEERS), "\"0.0.0.0:8300\"",
+    PEER_LISTEN: SocketAddr = key("peer.listen", Kind::Address(DEFAULT_PEER), "\"0.0.0.0:8300\"",
         &["Address for other nodes. A node that forms a cluster of one by itself opens it with its first join token."]),
     PEER_ADVERTISE: Option<String> = key("peer.advertise", Kind::HOST_PORT, "\"n1.example.net:8300\"",
         &["Address that other nodes connect to. Default: `rpc` of this node in `cluster.peers`."]),
@@ -273,7 +273,7 @@ keys! {
     DISCOVERY_AWS_ENDPOINT: Option<String> = key("discovery.aws_endpoint", Kind::URL, "\"https://ec2.eu-west-1.amazonaws.com\"",
         &["aws: URL of the EC2 API, for a private endpoint. Default: the endpoint of the region."]),
 
-    HTTP_LISTEN: Vec<SocketAddr> = key("http.listen", Kind::AddressesOrNone(FOR_CLIENTS), "[\"127.0.0.1:8500\"]",
+    HTTP_LISTEN: Vec<SocketAddr> = key("http.listen", Kind::AddressesOrNone(DEFAULT_HTTP), "[\"127.0.0.1:8500\"]",
         &["Addresses for clients. Until access control is on, everyone who reaches them can read and write. []: no plain",
           "HTTP, which needs `https.listen`."]),
     HTTP_ADMIN_SOCKET: Option<PathBuf> = key("http.admin_socket", Kind::Path, "\"/run/konsul/admin.sock\"",
@@ -345,10 +345,10 @@ keys! {
     HTTP_UI: bool = key("http.ui", Kind::Flag, "true",
         &["Serve the web page at /ui/. It needs no token, and shows and changes what the visitor's token allows."]),
 
-    HTTPS_LISTEN: Option<Vec<SocketAddr>> = key("https.listen", Kind::Addresses(FOR_HTTPS), "[\"0.0.0.0:8501\"]",
+    HTTPS_LISTEN: Option<Vec<SocketAddr>> = key("https.listen", Kind::Addresses(DEFAULT_HTTPS), "[\"0.0.0.0:8501\"]",
         &["Addresses for clients that use TLS. Until access control is on, everyone who reaches them can read and write, unless",
           "`client_ca_file` is set. Default: none."]),
-    HTTPS_ISSUER_LISTEN: Option<Vec<SocketAddr>> = key("https.issuer_listen", Kind::Addresses(FOR_ISSUERS), "[\"0.0.0.0:8443\"]",
+    HTTPS_ISSUER_LISTEN: Option<Vec<SocketAddr>> = key("https.issuer_listen", Kind::Addresses(DEFAULT_ISSUER), "[\"0.0.0.0:8443\"]",
         &["Addresses that serve only the signed tokens of tenants and their public keys, for networks that must not reach the",
           "rest of the API. Clients need no certificate there. Default: none; `listen` serves them, too."]),
     HTTPS_CERT_FILE: Option<PathBuf> = key("https.cert_file", Kind::Path, "\"/etc/konsul/tls/api.pem\"",
@@ -374,7 +374,7 @@ keys! {
     AGENT_CHECK_CA_FILE: Option<PathBuf> = key("agent.check_ca_file", Kind::Path, "\"/etc/konsul/tls/checks-ca.pem\"",
         &["PEM: the CAs by which checks with TLS verify servers. Default: the trust store of the host."]),
 
-    DNS_LISTEN: Vec<SocketAddr> = key("dns.listen", Kind::AddressesOrNone(FOR_RESOLVERS), "[\"127.0.0.1:8600\"]",
+    DNS_LISTEN: Vec<SocketAddr> = key("dns.listen", Kind::AddressesOrNone(DEFAULT_DNS), "[\"127.0.0.1:8600\"]",
         &["Addresses for resolvers, over UDP and TCP. []: no DNS. If only the default address is set and another process uses",
           "it, the node starts without DNS."]),
     DNS_DOMAIN: String = key("dns.domain", Kind::DOMAIN, "\"consul\"",
@@ -431,7 +431,7 @@ keys! {
         &["An OpenTelemetry collector that accepts OTLP over HTTP. Spans of sampled requests are sent to /v1/traces there,",
           "once a second. They contain routes, nodes and times, never a key, a value or a token. Spans that cannot be",
           "delivered are dropped. Not set: no traces."]),
-    TELEMETRY_OTLP_SAMPLE_RATIO: f64 = key("telemetry.otlp_sample_ratio", Kind::Share, "0.01",
+    TELEMETRY_OTLP_SAMPLE_RATIO: f64 = key("telemetry.otlp_sample_ratio", Kind::Ratio, "0.01",
         &["Share of requests that are traced. A header `traceparent` (W3C) of a request overrides it in both directions."]),
     TELEMETRY_OTLP_CA_FILE: Option<PathBuf> = key("telemetry.otlp_ca_file", Kind::Path, "\"/etc/konsul/tls/collector-ca.pem\"",
         &["PEM: the CAs that sign the certificate of the collector, if its URL has https. Default: those that this",
@@ -444,7 +444,7 @@ pub(super) fn find(path: &str) -> Option<&'static Key> {
 }
 
 /// Returns the error message for a `section.key` that does not exist.
-pub(super) fn unknown(path: &str) -> String {
+pub(super) fn unknown_key_error(path: &str) -> String {
     let (section, name) = path.split_once('.').unwrap_or((path, ""));
     if !SECTIONS.iter().any(|(known, _)| *known == section) {
         let known: Vec<&str> = SECTIONS.iter().map(|(known, _)| *known).collect();

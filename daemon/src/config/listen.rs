@@ -36,17 +36,17 @@ fn ip(host: &str) -> Option<IpAddr> {
 /// connections too, but the kernel refuses that if another socket has an IPv4 address with the same port.
 pub fn is_ipv6_only(address: SocketAddr, listed: &[SocketAddr]) -> bool {
     let same_port = |other: &SocketAddr| other.is_ipv4() && other.port() == address.port() && address.port() != 0;
-    takes_all(address) && address.is_ipv6() && listed.iter().any(same_port)
+    is_wildcard(address) && address.is_ipv6() && listed.iter().any(same_port)
 }
 
 /// Returns whether the kernel refuses to bind both addresses, provided that `[::]` accepts only IPv6.
-pub(super) fn exclude_each_other(a: SocketAddr, b: SocketAddr) -> bool {
+pub(super) fn conflict(a: SocketAddr, b: SocketAddr) -> bool {
     let same_family = a.is_ipv4() == b.is_ipv4();
     let same_port = a.port() == b.port() && a.port() != 0;
-    same_port && same_family && (a.ip() == b.ip() || takes_all(a) || takes_all(b))
+    same_port && same_family && (a.ip() == b.ip() || is_wildcard(a) || is_wildcard(b))
 }
 
-fn takes_all(address: SocketAddr) -> bool {
+fn is_wildcard(address: SocketAddr) -> bool {
     address.ip().is_unspecified()
 }
 
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_the_kernel_does_not_give_out_together_are_known() {
+    fn conflicting_listen_addresses_are_detected() {
         let address = |text: &str| text.parse::<SocketAddr>().unwrap();
         let table = [
             ("0.0.0.0:1", "[::]:1", false),
@@ -104,7 +104,7 @@ mod tests {
             ("[::1]:1", "[::]:1", true),
         ];
         for (a, b, expected) in table {
-            assert_eq!(exclude_each_other(address(a), address(b)), expected, "{a} {b}");
+            assert_eq!(conflict(address(a), address(b)), expected, "{a} {b}");
         }
         let both = ["0.0.0.0:1", "[::]:1", "[::]:2"].map(address);
         assert_eq!(both.map(|one| is_ipv6_only(one, &both)), [false, true, false]);

@@ -11,10 +11,10 @@ mod file;
 mod hint;
 mod keys;
 mod listen;
+mod print;
 mod raw;
 mod reload;
 mod settings;
-mod shown;
 mod units;
 mod validate;
 mod value;
@@ -22,7 +22,7 @@ mod value;
 pub use args::{Args, Offline, OfflineArchive, OfflineData};
 pub(crate) use keys::{KEYS, Key, SECTIONS};
 pub use listen::is_ipv6_only;
-pub use reload::{Again, Loaded};
+pub use reload::{LoadedConfig, ReloadPlan};
 pub use settings::Problem;
 
 use crate::checks::AgentConfig;
@@ -155,16 +155,16 @@ pub struct ClusterSection {
 
 impl ClusterSection {
     /// Returns whether the node enters its cluster by `init`, `join` or a token. Such a node has a peer listener for this.
-    pub fn is_entered(&self) -> bool {
-        self.peers.is_empty() && (self.form.waits() || self.join_token_file.is_some())
+    pub fn uses_init_or_join(&self) -> bool {
+        self.peers.is_empty() && (self.form.waits_for_operator() || self.join_token_file.is_some())
     }
 }
 
 impl Config {
     /// Returns whether the cluster issues its own certificates. It always does if the node entered it, even with `tls.mode` off.
-    pub fn has_own_authority(&self) -> bool {
+    pub fn has_own_ca(&self) -> bool {
         let brings_nothing = self.cluster.peers.is_empty() && self.tls.files.is_none();
-        self.cluster.is_entered() || (brings_nothing && self.tls.mode != TlsMode::Off)
+        self.cluster.uses_init_or_join() || (brings_nothing && self.tls.mode != TlsMode::Off)
     }
 
     /// Uses the name of the datacenter that this host has learned from its cluster, unless one is configured.
@@ -177,8 +177,8 @@ impl Config {
 
     /// Returns the configuration of a node that has already entered a cluster. Such a node remains a member even if the token of
     /// its first start was removed from the configuration.
-    pub fn of_entered(mut self) -> Config {
-        if !self.cluster.is_entered() {
+    pub fn for_joined_node(mut self) -> Config {
+        if !self.cluster.uses_init_or_join() {
             self.cluster.form = Form::Init;
             let address = self.peer.address;
             self.peer.listen = Some(address);
@@ -213,7 +213,7 @@ pub enum Form {
 
 impl Form {
     /// Returns whether a node without peers waits for an operator to form or join a cluster.
-    fn waits(self) -> bool {
+    fn waits_for_operator(self) -> bool {
         match self {
             Form::Init | Form::Never => true,
             Form::Auto | Form::Preferred => false,
@@ -234,7 +234,7 @@ pub enum ConfigError {
 
 /// Text that the command line has requested.
 #[derive(Debug)]
-pub struct Printed {
+pub struct PrintOutput {
     pub text: String,
     pub warnings: Vec<Problem>,
 }
@@ -255,17 +255,17 @@ fn lines(problems: &[Problem]) -> String {
 
 impl Args {
     /// Returns the text that these flags print instead of running a node. The environment of the process is read as well.
-    pub fn print(&self) -> Result<Printed, ConfigError> {
+    pub fn print(&self) -> Result<PrintOutput, ConfigError> {
         if self.print_default_config {
-            return Ok(Printed { text: keys::default_file(), warnings: Vec::new() });
+            return Ok(PrintOutput { text: keys::default_file(), warnings: Vec::new() });
         }
-        let loaded = Loaded::load(self)?;
+        let loaded = LoadedConfig::load(self)?;
         let mut warnings = loaded.warnings().to_vec();
         if self.check_config {
             warnings.extend(check::files(loaded.config()).map_err(|problems| ConfigError::Invalid { problems })?);
         }
-        let text = if self.print_config { loaded.shown() } else { "configuration is valid\n".to_owned() };
-        Ok(Printed { text, warnings })
+        let text = if self.print_config { loaded.render() } else { "configuration is valid\n".to_owned() };
+        Ok(PrintOutput { text, warnings })
     }
 }
 
@@ -344,8 +344,8 @@ fn layers(sources: Sources<'_>) -> Layers {
     let aws = AwsEnvironment::read(variable);
     let environment = env::read(sources.variables);
     problems.extend(environment.problems);
-    problems.extend(settings.put(environment.given));
-    let (given, of_flags) = sources.args.given();
+    problems.extend(settings.put(environment.assignments));
+    let (given, of_flags) = sources.args.settings();
     problems.extend(of_flags);
     problems.extend(settings.put(given));
     let (warnings, tls_off) = (environment.warnings, environment.tls_off);

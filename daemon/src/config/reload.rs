@@ -1,10 +1,10 @@
 //! Reads the configuration again, and separates the keys that may change while the node runs from those that need a restart.
 
-use super::{Args, Config, ConfigError, Layers, Problem, Settings, read, shown};
+use super::{Args, Config, ConfigError, Layers, Problem, Settings, print, read};
 
 /// The configuration in force, and its sources.
 #[derive(Debug, Clone)]
-pub struct Loaded {
+pub struct LoadedConfig {
     config: Config,
     args: Args,
     settings: Settings,
@@ -13,26 +13,26 @@ pub struct Loaded {
 
 /// The result of reading the configuration again. It is not in force yet.
 #[derive(Debug)]
-pub struct Again {
+pub struct ReloadPlan {
     /// The new configuration. Keys that cannot change while the node runs have their previous values.
-    pub loaded: Loaded,
+    pub loaded: LoadedConfig,
     /// Keys that change now.
     pub changed: Vec<&'static str>,
     /// Keys that were changed, but keep their previous values until a restart.
     pub pending: Vec<&'static str>,
 }
 
-impl Loaded {
+impl LoadedConfig {
     /// Reads the file, the environment of the process and the flags.
-    pub fn load(args: &Args) -> Result<Loaded, ConfigError> {
+    pub fn load(args: &Args) -> Result<LoadedConfig, ConfigError> {
         let mut layers = read(args)?;
         layers.keep_name(None);
-        Loaded::of(args, layers)
+        LoadedConfig::of(args, layers)
     }
 
-    fn of(args: &Args, layers: Layers) -> Result<Loaded, ConfigError> {
+    fn of(args: &Args, layers: Layers) -> Result<LoadedConfig, ConfigError> {
         let config = layers.build().map_err(|problems| ConfigError::Invalid { problems })?;
-        Ok(Loaded { config, args: args.clone(), settings: layers.settings, warnings: layers.warnings })
+        Ok(LoadedConfig { config, args: args.clone(), settings: layers.settings, warnings: layers.warnings })
     }
 
     /// Returns ignored settings and settings that may have an unexpected effect. They do not prevent a start.
@@ -41,8 +41,8 @@ impl Loaded {
     }
 
     /// Returns the configuration in the form of the file, each value with its source.
-    pub fn shown(&self) -> String {
-        shown::shown(&self.settings)
+    pub fn render(&self) -> String {
+        print::render(&self.settings)
     }
 
     /// Returns the configuration in force.
@@ -52,13 +52,13 @@ impl Loaded {
 
     /// Reads everything again. Two configurations must be valid: the new one as it is written, and the one that is in force until
     /// the restart, in which some keys have their previous values.
-    pub fn again(&self) -> Result<Again, ConfigError> {
+    pub fn reread(&self) -> Result<ReloadPlan, ConfigError> {
         let mut layers = read(&self.args)?;
         layers.keep_name(Some(&self.config.node.name));
-        self.with(layers)
+        self.plan_reload(layers)
     }
 
-    fn with(&self, mut layers: Layers) -> Result<Again, ConfigError> {
+    fn plan_reload(&self, mut layers: Layers) -> Result<ReloadPlan, ConfigError> {
         layers.build().map_err(|problems| ConfigError::Invalid { problems })?;
         let (mut changed, mut pending) = (Vec::new(), Vec::new());
         for key in self.settings.differing(&layers.settings) {
@@ -75,8 +75,8 @@ impl Loaded {
             problems: problems.into_iter().map(|problem| Problem::on_reload(problem, &pending)).collect(),
         })?;
         let (settings, warnings) = (layers.settings, layers.warnings);
-        let loaded = Loaded { config, args: self.args.clone(), settings, warnings };
-        Ok(Again { loaded, changed, pending })
+        let loaded = LoadedConfig { config, args: self.args.clone(), settings, warnings };
+        Ok(ReloadPlan { loaded, changed, pending })
     }
 }
 
@@ -95,16 +95,16 @@ mod tests {
         (args, found)
     }
 
-    fn load(text: &str) -> Loaded {
+    fn load(text: &str) -> LoadedConfig {
         let (args, layers) = read(text);
-        Loaded::of(&args, layers).unwrap()
+        LoadedConfig::of(&args, layers).unwrap()
     }
 
     #[test]
-    fn changeable_keys_change_and_the_others_are_named_as_waiting() {
+    fn live_keys_change_and_others_are_reported_as_pending() {
         let before = load("[log]\nlevel = \"info\"\n[http]\nvalue_bytes_max = \"1KiB\"\n");
         let text = "[log]\nlevel = \"debug\"\n[http]\nvalue_bytes_max = \"2KiB\"\ndatacenter = \"dc2\"\n[raft]\ntiming = \"wan\"\n";
-        let again = before.with(read(text).1).unwrap();
+        let again = before.plan_reload(read(text).1).unwrap();
         assert_eq!(again.changed, ["http.value_bytes_max", "log.level"]);
         assert_eq!(again.pending, ["raft.timing", "http.datacenter"]);
         let config = again.loaded.config();
@@ -112,9 +112,9 @@ mod tests {
         assert_eq!(config.http.datacenter, "dc1");
         assert_eq!(config.raft, before.config().raft);
         // The key is still pending at the next reload, until its change is reverted.
-        let third = again.loaded.with(read(text).1).unwrap();
+        let third = again.loaded.plan_reload(read(text).1).unwrap();
         assert_eq!((third.changed, third.pending.len()), (vec![], 2));
-        let back = again.loaded.with(read("[log]\nlevel = \"debug\"\n").1).unwrap();
+        let back = again.loaded.plan_reload(read("[log]\nlevel = \"debug\"\n").1).unwrap();
         assert_eq!((back.changed, back.pending.len()), (vec!["http.value_bytes_max"], 0));
     }
 
@@ -123,9 +123,9 @@ mod tests {
         let before = load("");
         let text =
             "[raft]\ninflight_bytes_max = \"1GiB\"\n[http]\nvalue_bytes_max = \"64MiB\"\ntxn_bytes_max = \"64MiB\"\n";
-        assert_eq!(before.with(read(text).1).unwrap().changed.len(), 2, "64 MiB fit what is in force");
+        assert_eq!(before.plan_reload(read(text).1).unwrap().changed.len(), 2, "64 MiB fit what is in force");
         let small = load("[raft]\ninflight_bytes_max = \"1MiB\"\n");
-        let error = small.with(read(text).1).unwrap_err().to_string();
+        let error = small.plan_reload(read(text).1).unwrap_err().to_string();
         assert!(error.contains("`http.value_bytes_max` is 64MiB"), "{error}");
         assert!(error.contains("as long as raft.inflight_bytes_max does not change, until a restart"), "{error}");
     }
@@ -134,18 +134,18 @@ mod tests {
     fn optional_keys_are_set_and_removed_without_a_restart() {
         let text = "[http]\nbuffer_bytes_max = \"256MiB\"\ndefault_token_file = \"/t\"\n";
         for (before, after) in [("", text), (text, "")] {
-            let again = load(before).with(read(after).1).unwrap();
+            let again = load(before).plan_reload(read(after).1).unwrap();
             assert_eq!(again.changed, ["http.buffer_bytes_max", "http.default_token_file"]);
         }
     }
 
     #[test]
-    fn certificate_files_are_exchanged_but_not_introduced() {
+    fn a_reload_replaces_certificate_files_but_cannot_add_them() {
         let files =
             |n: u8| format!("[tls]\ncert_file = \"/t/{n}.pem\"\nkey_file = \"/t/{n}.key\"\nca_file = \"/t/ca.pem\"\n");
-        let exchanged = load(&files(1)).with(read(&files(2)).1).unwrap();
+        let exchanged = load(&files(1)).plan_reload(read(&files(2)).1).unwrap();
         assert_eq!(exchanged.changed, ["tls.cert_file", "tls.key_file"]);
-        let introduced = load("").with(read(&files(1)).1).unwrap();
+        let introduced = load("").plan_reload(read(&files(1)).1).unwrap();
         assert_eq!(introduced.pending, ["tls.cert_file", "tls.key_file", "tls.ca_file"]);
         assert_eq!(introduced.loaded.config().tls.files, None);
     }

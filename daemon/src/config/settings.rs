@@ -3,7 +3,7 @@
 use super::keys::{KEYS, Key, Typed};
 use super::raw::Raw;
 use super::value::{BadValue, Setting, Value};
-use crate::checks::Mistake;
+use crate::checks::DefinitionError;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ pub(super) enum Origin {
 /// A problem: its location, its description, and how to solve it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    place: String,
+    location: String,
     /// The line in a file; 0 in other locations.
     pub(super) line: usize,
     text: String,
@@ -28,7 +28,7 @@ pub struct Problem {
 
 /// A setting of one layer.
 #[derive(Debug)]
-pub(super) struct Given {
+pub(super) struct Assignment {
     pub(super) key: &'static Key,
     pub(super) raw: Raw,
     pub(super) origin: Origin,
@@ -54,26 +54,26 @@ impl fmt::Display for Origin {
 impl Problem {
     pub(super) fn at(origin: &Origin, text: impl Into<String>) -> Problem {
         let line = if let Origin::File { line, .. } = origin { *line } else { 0 };
-        Problem { place: origin.to_string(), line, text: text.into() }
+        Problem { location: origin.to_string(), line, text: text.into() }
     }
 
     /// Returns a problem with the value of this key, which may be its default.
     pub(super) fn of(key: &Key, origin: &Origin, text: impl Into<String>) -> Problem {
         match origin {
-            Origin::Default => Problem { place: format!("default of {}", key.path), line: 0, text: text.into() },
+            Origin::Default => Problem { location: format!("default of {}", key.path), line: 0, text: text.into() },
             Origin::File { .. } | Origin::Variable { .. } | Origin::Flag { .. } => Problem::at(origin, text),
         }
     }
 
     /// Returns a mistake in a file that defines services.
-    pub(super) fn in_definitions(mistake: Mistake) -> Problem {
-        let Mistake { path, line, why } = mistake;
+    pub(super) fn in_definitions(mistake: DefinitionError) -> Problem {
+        let DefinitionError { path, line, why } = mistake;
         Problem::at(&Origin::File { path, line }, why)
     }
 
     /// Returns a problem with the files that a section names.
     pub(super) fn in_section(section: &str, text: String) -> Problem {
-        Problem { place: format!("[{section}]"), line: 0, text }
+        Problem { location: format!("[{section}]"), line: 0, text }
     }
 
     /// Returns a problem that arises only because some of the new settings are pending until a restart.
@@ -85,7 +85,7 @@ impl Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.place, self.text)
+        write!(f, "{}: {}", self.location, self.text)
     }
 }
 
@@ -108,9 +108,9 @@ impl Settings {
 
     /// Adds a layer. A value that is invalid for its key is reported, and the value of the layer below stays, so that the rules
     /// between keys can still be checked.
-    pub(super) fn put(&mut self, layer: Vec<Given>) -> Vec<Problem> {
+    pub(super) fn put(&mut self, layer: Vec<Assignment>) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let mut set_here: BTreeMap<&'static str, Given> = BTreeMap::new();
+        let mut set_here: BTreeMap<&'static str, Assignment> = BTreeMap::new();
         for given in layer {
             if let Some(before) = set_here.get(given.key.path).filter(|before| before.raw != given.raw) {
                 let text = format!(
@@ -158,7 +158,7 @@ impl Settings {
     }
 }
 
-fn bad_value(given: &Given, bad: BadValue) -> Problem {
+fn bad_value(given: &Assignment, bad: BadValue) -> Problem {
     let origin = match (&given.origin, bad.line) {
         (Origin::File { path, .. }, Some(line)) => Origin::File { path: path.clone(), line },
         (origin, _) => origin.clone(),

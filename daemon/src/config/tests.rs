@@ -107,7 +107,7 @@ fn the_default_file_sets_every_key_and_means_the_defaults() {
 }
 
 #[test]
-fn the_examples_of_keys_without_a_default_are_taken() {
+fn the_examples_of_keys_without_a_default_are_valid() {
     // Keys that this build refuses have their own tests below.
     let refused = |key: &Key| !cfg!(feature = "otlp") && key.path.starts_with("telemetry.otlp_");
     let section = |name: &str| {
@@ -141,9 +141,9 @@ fn every_key_can_be_set_by_file_variable_and_flag() {
         assert!(given.problems.is_empty(), "{}: {:?}", key.variable(), given.problems);
         let flag = format!("{}={plain}", key.path);
         let args = Args::try_parse_from(["konsuld", "--set", &flag]).unwrap();
-        let (by_flag, problems) = args.given();
+        let (by_flag, problems) = args.settings();
         assert!(problems.is_empty(), "{flag}: {problems:?}");
-        for given in [&given.given[0], &by_flag[0]] {
+        for given in [&given.assignments[0], &by_flag[0]] {
             let from_file = key.kind.read(&raw::value(value).unwrap());
             assert_eq!(key.kind.read(&given.raw), from_file, "{} by {}", key.path, given.origin);
         }
@@ -152,7 +152,7 @@ fn every_key_can_be_set_by_file_variable_and_flag() {
 
 /// Kubernetes, and links between Docker containers, set such variables for a service called konsul.
 #[test]
-fn variables_about_a_service_are_no_settings() {
+fn service_link_variables_are_ignored() {
     let names = ["KONSUL_SERVICE_HOST=10.96.0.10", "KONSUL_SERVICE_PORT=8500", "KONSUL_SERVICE_PORT_HTTP=8500"];
     let more = [
         "KONSUL_PORT=tcp://10.96.0.10:8500",
@@ -190,12 +190,12 @@ fn a_path_that_is_typed_is_relative_to_the_working_directory() {
 }
 
 #[tokio::test]
-async fn a_member_keeps_its_name_when_its_host_is_called_otherwise() {
+async fn a_member_keeps_its_name_when_its_host_is_renamed() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().join("data");
     let flags = ["konsuld", "--config", "/dev/null", "--set", "storage.log_prealloc=0", "--data-dir"];
     let args = Args::try_parse_from(flags.into_iter().chain([data_dir.to_str().unwrap()])).unwrap();
-    let fresh = Loaded::load(&args).unwrap();
+    let fresh = LoadedConfig::load(&args).unwrap();
     assert!(fresh.warnings().is_empty());
 
     let metrics = Metrics::new("n", "dc1");
@@ -206,10 +206,10 @@ async fn a_member_keeps_its_name_when_its_host_is_called_otherwise() {
     storage.close().await.unwrap();
     drop(storage);
 
-    let member = Loaded::load(&args).unwrap();
+    let member = LoadedConfig::load(&args).unwrap();
     assert_eq!(member.config().node.name, "before");
     assert!(member.warnings()[0].to_string().contains("konsuld data rename"), "{}", member.warnings()[0]);
-    assert_eq!(member.again().unwrap().loaded.config().node.name, "before");
+    assert_eq!(member.reread().unwrap().loaded.config().node.name, "before");
     let named = Args::try_parse_from([
         "konsuld",
         "--config",
@@ -219,7 +219,7 @@ async fn a_member_keeps_its_name_when_its_host_is_called_otherwise() {
         "--data-dir",
         data_dir.to_str().unwrap(),
     ]);
-    assert_eq!(Loaded::load(&named.unwrap()).unwrap().config().node.name, "n9", "what is set is not guessed");
+    assert_eq!(LoadedConfig::load(&named.unwrap()).unwrap().config().node.name, "n9", "what is set is not guessed");
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn discovery_is_on_as_soon_as_one_of_its_methods_is_set() {
 }
 
 #[test]
-fn traces_need_a_konsuld_that_has_them() {
+fn traces_need_a_binary_built_with_them() {
     let found = run_case("[telemetry]\notlp_endpoint = \"http://127.0.0.1:4318\"\notlp_sample_ratio = 0.5\n");
     if cfg!(feature = "otlp") {
         let traces = found.unwrap().traces.unwrap();
@@ -286,7 +286,7 @@ fn a_file_that_was_named_must_exist() {
 }
 
 #[test]
-fn the_command_line_is_sound() {
+fn the_argument_definitions_are_valid() {
     use clap::CommandFactory;
     Args::command().debug_assert();
 }
@@ -302,7 +302,7 @@ fn the_shown_configuration_means_the_same_as_its_source() {
         }
         let Ok((config, settings)) = resolve_case(&std::fs::read_to_string(&path).unwrap()) else { continue };
         valid += 1;
-        let shown = shown::shown(&settings);
+        let shown = print::render(&settings);
         let mut again = load(&shown);
         again.dns.is_listen_default = config.dns.is_listen_default;
         again.dns.overrides = config.dns.overrides.clone();
@@ -317,21 +317,21 @@ fn a_member_of_a_cluster_that_issues_certificates_stays_encrypted_despite_its_fi
     for (mode, alone) in [("required", true), ("off", false)] {
         let text = format!("[node]\nname = \"n1\"\n[tls]\nmode = \"{mode}\"\n");
         let config = resolve_case(&text).unwrap().0;
-        assert_eq!(config.has_own_authority(), alone, "{mode}");
-        assert!(config.of_entered().has_own_authority(), "{mode}");
+        assert_eq!(config.has_own_ca(), alone, "{mode}");
+        assert!(config.for_joined_node().has_own_ca(), "{mode}");
     }
 }
 
 #[test]
 fn each_shown_value_has_its_origin() {
     let (_, settings) = resolve_case("[node]\nname = \"n1\"\n").unwrap();
-    let shown = shown::shown(&settings);
+    let shown = print::render(&settings);
     assert!(shown.contains("[node]\nname = \"n1\" # /etc/konsul/konsul.toml:2\n"), "{shown}");
     assert!(shown.contains("data_dir = \"/var/lib/konsul\" # default\n"), "{shown}");
 }
 
 #[test]
-fn everything_that_can_be_chosen_is_built_by_default() {
+fn all_optional_features_are_built_by_default() {
     let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml")).unwrap();
     let features = text.parse::<toml::Table>().unwrap()["features"].as_table().unwrap().clone();
     // Features without dependencies are for measurements only.

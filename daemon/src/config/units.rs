@@ -9,11 +9,11 @@ impl Config {
     /// configuration were invalid then, systemd would open sockets with default addresses and keep them. Therefore the
     /// configuration counts as valid if it is valid for any of its nodes.
     pub fn load_for_units(args: &Args) -> Result<Config, ConfigError> {
-        of_any_node(&read(args)?).map_err(|problems| ConfigError::Invalid { problems })
+        build_for_any_node(&read(args)?).map_err(|problems| ConfigError::Invalid { problems })
     }
 }
 
-fn of_any_node(layers: &Layers) -> Result<Config, Vec<super::Problem>> {
+fn build_for_any_node(layers: &Layers) -> Result<Config, Vec<super::Problem>> {
     layers.build().or_else(|problems| {
         let peers = layers.settings.get(&keys::CLUSTER_PEERS);
         let mut names = peers.iter().map(|peer| peer.name.as_str()).chain(["unnamed"]);
@@ -33,7 +33,7 @@ mod tests {
         let file = Some((Path::new("/etc/konsul/konsul.toml"), text));
         let (variables, credentials) = (Vec::new(), Vec::new());
         let layers = layers(Sources { file, variables, credentials, args: &args, host_name: host_name.into() });
-        of_any_node(&layers).map_err(|problems| problems[0].to_string())
+        build_for_any_node(&layers).map_err(|problems| problems[0].to_string())
     }
 
     #[test]

@@ -7,7 +7,7 @@ mod listen;
 
 use super::keys::{self, Key, Typed};
 use super::settings::{Origin, Problem, Settings};
-use super::value::{Setting, human};
+use super::value::{Setting, format_size};
 use super::{
     ClusterSection, Config, Form, HttpConfig, NodeSection, PeerSection, RaftSection, StaticPeer, StorageSection,
     Timing, TlsConfig, TlsMode, TlsSection,
@@ -31,7 +31,7 @@ const PEERS_MAX: usize = 15;
 
 /// Returns the configuration, or all problems with it.
 pub(super) fn build(settings: &Settings, tls_off: Option<&Origin>, default_name: &str) -> Result<Config, Vec<Problem>> {
-    let mut check = Check { settings, problems: Vec::new() };
+    let mut check = Validator { settings, problems: Vec::new() };
     let peers = check.peers();
     let tls = check.tls(&peers, tls_off);
     let node = check.node(&peers, default_name);
@@ -39,13 +39,13 @@ pub(super) fn build(settings: &Settings, tls_off: Option<&Origin>, default_name:
     let discovery = check.discovery();
     let join_token_file = check.get(&keys::CLUSTER_JOIN_TOKEN_FILE);
     let peer = check.peer(&peers, &node, form, join_token_file.is_some());
-    check.entry(&peers, &tls, form, join_token_file.is_some());
+    check.check_join_mode(&peers, &tls, form, join_token_file.is_some());
     let storage = check.storage();
     let raft = check.raft();
     let http = check.http(&node, raft.inflight_bytes_max);
     check.listeners(&http.listen, peer.listen);
     let agent = check.agent();
-    let dns = check.names(&http, peer.listen, &node.name);
+    let dns = check.dns_section(&http, peer.listen, &node.name);
     let log = check.log(&node);
     let traces = check.traces(&node);
     if !check.problems.is_empty() {
@@ -67,12 +67,12 @@ pub(super) fn build(settings: &Settings, tls_off: Option<&Origin>, default_name:
     Ok(Config { node, storage, raft, peer, tls, cluster, discovery, http, agent, dns, log, traces })
 }
 
-struct Check<'s> {
+struct Validator<'s> {
     settings: &'s Settings,
     problems: Vec<Problem>,
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     fn get<T: Setting>(&self, key: &Typed<T>) -> T {
         self.settings.get(key)
     }
@@ -162,14 +162,14 @@ impl Check<'_> {
         if !is_node_name(&name) {
             self.refuse(&keys::NODE_NAME, format!("host name {name:?} is not a valid node name; set node.name"));
         }
-        let wish = self.get(&keys::NODE_ID);
+        let request = self.get(&keys::NODE_ID);
         let by_name = peers.iter().find(|peer| peer.name == name);
-        let by_id = wish.and_then(|id| peers.iter().find(|peer| peer.id == id));
+        let by_id = request.and_then(|id| peers.iter().find(|peer| peer.id == id));
         match (by_name, by_id) {
-            (Some(named), _) if wish.is_some_and(|id| id != named.id) => {
+            (Some(named), _) if request.is_some_and(|id| id != named.id) => {
                 let text = format!(
                     "`node.id` is {}, but \"{name}\" has the id {} in `cluster.peers`; use the same id in both",
-                    wish.unwrap_or_default(),
+                    request.unwrap_or_default(),
                     named.id
                 );
                 self.refuse(&keys::NODE_ID, text);
@@ -191,7 +191,11 @@ impl Check<'_> {
             }
             (Some(_) | None, _) => {}
         }
-        NodeSection { name, id: wish.or_else(|| by_name.map(|peer| peer.id)), address: self.get(&keys::NODE_ADDRESS) }
+        NodeSection {
+            name,
+            id: request.or_else(|| by_name.map(|peer| peer.id)),
+            address: self.get(&keys::NODE_ADDRESS),
+        }
     }
 
     fn form(&mut self, peers: &[StaticPeer]) -> Form {
@@ -205,7 +209,7 @@ impl Check<'_> {
     }
 
     fn peer(&mut self, peers: &[StaticPeer], node: &NodeSection, form: Form, has_token: bool) -> PeerSection {
-        let entered = peers.is_empty() && (form.waits() || has_token);
+        let entered = peers.is_empty() && (form.waits_for_operator() || has_token);
         let listen = self.get(&keys::PEER_LISTEN);
         if peers.is_empty() && !entered {
             let advertise = self.get(&keys::PEER_ADVERTISE);
@@ -223,8 +227,8 @@ impl Check<'_> {
     }
 
     /// Checks that a cluster that is entered by `init` or a token can use its own CA.
-    fn entry(&mut self, peers: &[StaticPeer], tls: &TlsSection, form: Form, has_token: bool) {
-        if !peers.is_empty() || !(form.waits() || has_token) {
+    fn check_join_mode(&mut self, peers: &[StaticPeer], tls: &TlsSection, form: Form, has_token: bool) {
+        if !peers.is_empty() || !(form.waits_for_operator() || has_token) {
             return;
         }
         if tls.mode == TlsMode::Off {
@@ -316,7 +320,7 @@ impl Check<'_> {
         for key in [&keys::HTTP_VALUE_BYTES_MAX, &keys::HTTP_TXN_BYTES_MAX, &keys::HTTP_BATCH_BYTES_MAX] {
             let bytes = self.get(key);
             if bytes > inflight_bytes_max {
-                let (bytes, limit) = (human(bytes), human(inflight_bytes_max));
+                let (bytes, limit) = (format_size(bytes), format_size(inflight_bytes_max));
                 let text = format!(
                     "`{}` is {bytes}, more than `raft.inflight_bytes_max`, {limit}, so the largest requests would \
                      always be refused; lower the first or raise the second",

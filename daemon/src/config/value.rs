@@ -54,7 +54,7 @@ pub(crate) enum Kind {
     /// A list of `name=value`.
     Pairs,
     /// A number from 0 to 1.
-    Share,
+    Ratio,
     /// `true` or `false`.
     Flag,
     /// A filter of log levels.
@@ -71,7 +71,7 @@ pub(super) enum Value {
     Networks(Vec<IpNet>),
     Path(PathBuf),
     Number(u64),
-    Share(f64),
+    Ratio(f64),
     Flag(bool),
     Duration(Duration),
     Address(SocketAddr),
@@ -119,7 +119,7 @@ types! {
     usize: Number,
     u32: Number,
     u16: Number,
-    f64: Share,
+    f64: Ratio,
     bool: Flag,
     Duration: Duration,
     SocketAddr: Address,
@@ -199,7 +199,7 @@ impl Kind {
             Kind::Text(_, expected) | Kind::Texts(_, expected) => expected.into(),
             Kind::Path => "an absolute path".into(),
             Kind::Count { min, max } => format!("a whole number from {min} to {max}"),
-            Kind::Bytes { min, max } => format!("a size from {} to {}, like \"64MiB\"", human(min), human(max)),
+            Kind::Bytes { min, max } => format!("a size from {} to {}, like \"64MiB\"", format_size(min), format_size(max)),
             Kind::Duration { min_ms, max_ms } => format!("a duration from {min_ms}ms to {max_ms}ms, like \"10s\""),
             Kind::Address(_) => "an address to listen on, like \"0.0.0.0:8300\"".into(),
             Kind::Addresses(_) => "a list of addresses to listen on, like [\"127.0.0.1:8500\"]".into(),
@@ -210,7 +210,7 @@ impl Kind {
             Kind::Server => "the address of a DNS server, like \"10.0.0.2\" or \"10.0.0.2:53\"".into(),
             Kind::Servers => "a list of addresses of DNS servers, like [\"10.0.0.2\", \"10.0.0.3:53\"]".into(),
             Kind::Pairs => "a list of at most 64 texts, like [\"rack=r1\"]; names of at most 128 letters, digits, `-` and `_` that do not begin with `consul-`, values of at most 512 characters".into(),
-            Kind::Share => "a number from 0 to 1, like 0.1".into(),
+            Kind::Ratio => "a number from 0 to 1, like 0.1".into(),
             Kind::Flag => "true or false".into(),
             Kind::Filter => "a log level: off, error, warn, info, debug, trace, or `part=level`".into(),
             Kind::Timing => "\"lan\", \"wan\" or { heartbeat_ms, election_ms_min, election_ms_max }".into(),
@@ -249,8 +249,8 @@ impl Kind {
             (Kind::Server, Raw::Text(text)) => server(text).map(Value::Address),
             (Kind::Servers, Raw::List(items)) => return servers(items),
             (Kind::Pairs, Raw::List(items)) if items.len() <= 64 => return texts(items, self, is_pair),
-            (Kind::Share, Raw::Fraction(text)) => share(text),
-            (Kind::Share, Raw::Number(number)) => share(&number.to_string()),
+            (Kind::Ratio, Raw::Fraction(text)) => ratio(text),
+            (Kind::Ratio, Raw::Number(number)) => ratio(&number.to_string()),
             (Kind::Flag, Raw::Flag(flag)) => Some(Value::Flag(*flag)),
             (Kind::Filter, Raw::Text(text)) => text.parse().ok().map(Value::Filter),
             (Kind::Timing, raw) => return timing(raw).map(Value::Timing),
@@ -279,9 +279,9 @@ impl Kind {
                 Raw::List(items.map(|item| Node { line: 1, raw: Raw::Text(item.into()) }).collect())
             }
             Kind::Count { .. } | Kind::Bytes { .. } => text.parse().map_or_else(|_not_a_number| plain(), Raw::Number),
-            Kind::Share if share(text).is_some() => Raw::Fraction(text.into()),
+            Kind::Ratio if ratio(text).is_some() => Raw::Fraction(text.into()),
             Kind::Flag => text.parse().map_or_else(|_not_a_flag| plain(), Raw::Flag),
-            Kind::Path => Raw::Text(from_here(text)),
+            Kind::Path => Raw::Text(absolute_path(text)),
             _ => plain(),
         })
     }
@@ -298,9 +298,9 @@ fn within(number: u64, min: u64, max: u64) -> Option<Value> {
     (min..=max).contains(&number).then_some(Value::Number(number))
 }
 
-fn share(text: &str) -> Option<Value> {
+fn ratio(text: &str) -> Option<Value> {
     let number: f64 = text.replace('_', "").parse().ok()?;
-    (0.0..=1.0).contains(&number).then_some(Value::Share(number))
+    (0.0..=1.0).contains(&number).then_some(Value::Ratio(number))
 }
 
 /// Returns whether this is a valid absolute path. Control characters are refused, because paths are written to systemd units and
@@ -311,7 +311,7 @@ fn is_path(text: &str) -> bool {
 
 /// Makes a path from the command line absolute, relative to the working directory. `~` is kept, and refused later: the shell
 /// expands it only at the beginning of a word, and a directory called `~` would be unexpected.
-fn from_here(text: &str) -> String {
+fn absolute_path(text: &str) -> String {
     if text.starts_with('~') {
         return text.to_owned();
     }
@@ -406,7 +406,7 @@ fn duration_ms(text: &str) -> Option<u64> {
 }
 
 /// Formats a size in the largest unit that gives a whole number.
-pub(super) fn human(bytes: u64) -> String {
+pub(super) fn format_size(bytes: u64) -> String {
     let units = [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
     let whole = units.iter().find(|(unit, _)| bytes >= *unit && bytes.is_multiple_of(*unit));
     whole.map_or_else(|| format!("{bytes}B"), |(unit, name)| format!("{}{name}", bytes / unit))

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 /// Size of the cache. When it is full, all answers are removed: frequent questions soon bring theirs back.
 const BYTES_MAX: usize = 32 << 20;
 /// An answer that took longer than this to compute is expensive.
-const EXPENSIVE: Duration = Duration::from_millis(1);
+const EXPENSIVE_THRESHOLD: Duration = Duration::from_millis(1);
 /// An expensive answer stays valid for this multiple of the time that it took to compute, even after a change. So a large service
 /// that changes constantly occupies the thread for a fifth of the time at most.
-const REST: u32 = 4;
+const STALE_FACTOR: u32 = 4;
 /// The maximum time for which an expensive answer stays valid after a change.
-const REST_MAX: Duration = Duration::from_millis(500);
+const STALE_PERIOD_MAX: Duration = Duration::from_millis(500);
 
 /// Answers by question. Questions that differ only in case are equal.
 #[derive(Default)]
@@ -29,19 +29,19 @@ struct Answer {
     order: Vec<u32>,
     read_at: Index,
     last_change: LastChange,
-    rests_until: Option<Instant>,
+    reuse_until: Option<Instant>,
     /// Subscribes to changes as long as it exists.
     _watch: Watch,
 }
 
 /// An answer, with a permutation of its entries.
-pub(super) struct Found<'k> {
+pub(super) struct CacheHit<'k> {
     pub(super) reply: &'k Reply,
     pub(super) order: &'k mut [u32],
 }
 
 /// The origin of an answer.
-pub(super) struct Made {
+pub(super) struct AnswerOrigin {
     /// The subscription to changes, which began before the state was read.
     pub(super) watch: Watch,
     /// The index of the state from which the answer was computed.
@@ -51,47 +51,48 @@ pub(super) struct Made {
 
 impl AnswerCache {
     /// Returns the answer to this question, if it is still valid.
-    pub(super) fn find(&mut self, question: &Query) -> Option<Found<'_>> {
-        let is_good = self.answers.get(question)?.is_good();
+    pub(super) fn find(&mut self, question: &Query) -> Option<CacheHit<'_>> {
+        let is_good = self.answers.get(question)?.is_valid();
         if !is_good {
             let gone = self.answers.remove(question)?;
             self.bytes -= gone.reply.bytes();
             return None;
         }
-        self.answers.get_mut(question).map(Answer::found)
+        self.answers.get_mut(question).map(Answer::hit)
     }
 
-    pub(super) fn keep(&mut self, question: Query, reply: Reply, made: Made) -> Found<'_> {
+    pub(super) fn insert(&mut self, question: Query, reply: Reply, made: AnswerOrigin) -> CacheHit<'_> {
         let bytes = reply.bytes();
         if self.bytes + bytes > BYTES_MAX {
             self.answers.clear();
             self.bytes = 0;
         }
         let took = made.begun.elapsed();
-        let rests_until = (took > EXPENSIVE).then(|| Instant::now() + (took * REST).min(REST_MAX));
+        let reuse_until =
+            (took > EXPENSIVE_THRESHOLD).then(|| Instant::now() + (took * STALE_FACTOR).min(STALE_PERIOD_MAX));
         let answer = Answer {
             order: order(&reply),
             reply,
             read_at: made.read_at,
             last_change: made.watch.last_change(),
-            rests_until,
+            reuse_until,
             _watch: made.watch,
         };
         if let Some(before) = self.answers.remove(&question) {
             self.bytes -= before.reply.bytes();
         }
         self.bytes += bytes;
-        self.answers.entry(question).or_insert(answer).found()
+        self.answers.entry(question).or_insert(answer).hit()
     }
 }
 
 impl Answer {
-    fn is_good(&self) -> bool {
-        self.last_change.at() <= self.read_at || self.rests_until.is_some_and(|until| Instant::now() < until)
+    fn is_valid(&self) -> bool {
+        self.last_change.at() <= self.read_at || self.reuse_until.is_some_and(|until| Instant::now() < until)
     }
 
-    fn found(&mut self) -> Found<'_> {
-        Found { reply: &self.reply, order: &mut self.order }
+    fn hit(&mut self) -> CacheHit<'_> {
+        CacheHit { reply: &self.reply, order: &mut self.order }
     }
 }
 

@@ -57,7 +57,7 @@ pub struct DnsOverrides {
 
 impl DnsConfig {
     /// Returns the configuration for the clients of a host with these overrides.
-    pub(super) fn with(&self, host: &DnsOverrides) -> DnsConfig {
+    pub(super) fn with_overrides(&self, host: &DnsOverrides) -> DnsConfig {
         let domain = host.domain.as_ref().or_else(|| self.domains.first());
         let alt_domain = host.alt_domain.as_ref().map_or_else(|| self.domains.get(1), Option::as_ref);
         let max_stale = host.max_stale_ms.map(Duration::from_millis).or(self.max_stale);

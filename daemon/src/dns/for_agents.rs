@@ -4,10 +4,10 @@
 //! use half of its time at most. So a host with expensive questions delays mainly its own answers.
 
 use super::config::{DnsConfig, DnsOverrides};
-use super::followed::{self, Source, put_answer, put_limits};
 use super::on_thread;
-use super::resolver::{NotShown, Protocol, Resolver};
+use super::resolver::{Protocol, Resolver, StateUnavailable};
 use super::shared_answers::{Content, SharedAnswers};
+use super::subscription::{self, Source, put_answer, put_limits};
 use crate::acl::Access;
 use crate::raft::{Consensus, ReadError, ReadPermit};
 use crate::telemetry::chain;
@@ -31,30 +31,30 @@ const JOBS_MAX: usize = 1_024;
 /// The most configurations of hosts for which a resolver is kept.
 const RESOLVERS_MAX: usize = 64;
 /// A turn ends after the answer with which it reaches this time or this size.
-const TURN: Duration = Duration::from_millis(2);
-const PIECE_BYTES: usize = 64 << 10;
+const SLICE_DURATION: Duration = Duration::from_millis(2);
+const SLICE_BYTES: usize = 64 << 10;
 /// The size of all answers that one host follows. It forwards the queries for further ones.
 const FOLLOWED_BYTES_MAX: usize = 8 << 20;
 /// Pause after a change, so that a service that changes constantly costs little.
-const PAUSE: Duration = Duration::from_millis(20);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
 /// How often a server checks whether it may still answer from its state, and confirms to the host that it has sent all changes.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(10);
 /// It is confirmed sooner after the first answers, because the host may have newer ones from forwarded queries.
-const CONFIRM_FIRST: Duration = Duration::from_millis(250);
+const FIRST_CONFIRM_DELAY: Duration = Duration::from_millis(250);
 
 /// The DNS interface for agents. Cheap to clone.
 #[derive(Clone)]
-pub struct AgentDns(mpsc::Sender<(AskingHost, Job)>);
+pub struct AgentDns(mpsc::Sender<(RequestingAgent, Job)>);
 
 /// An agent.
-pub struct AskingHost {
+pub struct RequestingAgent {
     pub name: String,
     /// The keys that its configuration sets; `None`: its version does not send them, and cannot read the source of an answer.
     pub overrides: Option<DnsOverrides>,
 }
 
 enum Job {
-    Resolve { query: Bytes, protocol: Protocol, to: oneshot::Sender<Result<Option<Vec<u8>>, NotShown>> },
+    Resolve { query: Bytes, protocol: Protocol, to: oneshot::Sender<Result<Option<Vec<u8>>, StateUnavailable>> },
     Follow { questions: Vec<Query>, to: Frames, stop: CancellationToken },
 }
 
@@ -77,7 +77,7 @@ impl AgentDns {
                 resolvers: RefCell::default(),
                 shared: RefCell::default(),
                 turns: Semaphore::new(1),
-                rests_until: Cell::new(Instant::now()),
+                paused_until: Cell::new(Instant::now()),
             };
             Rc::new(worker).serve(received, stop).await;
         })?;
@@ -87,10 +87,10 @@ impl AgentDns {
     /// Returns the response to a forwarded query, or `None` if the message gets no reply.
     pub async fn resolve(
         &self,
-        host: AskingHost,
+        host: RequestingAgent,
         query: Bytes,
         protocol: Protocol,
-    ) -> Result<Option<Vec<u8>>, NotShown> {
+    ) -> Result<Option<Vec<u8>>, StateUnavailable> {
         let (to, response) = oneshot::channel();
         // If the thread has ended, the job is dropped with its sender.
         drop(self.0.send((host, Job::Resolve { query, protocol, to })).await);
@@ -101,7 +101,7 @@ impl AgentDns {
     /// not answer.
     pub async fn follow(
         &self,
-        host: AskingHost,
+        host: RequestingAgent,
         questions: Vec<Query>,
         stop: CancellationToken,
     ) -> mpsc::Receiver<io::Result<Bytes>> {
@@ -119,11 +119,11 @@ struct Worker {
     shared: RefCell<SharedAnswers>,
     /// Orders the turns of the subscriptions.
     turns: Semaphore,
-    rests_until: Cell<Instant>,
+    paused_until: Cell<Instant>,
 }
 
 impl Worker {
-    async fn serve(self: Rc<Worker>, mut jobs: mpsc::Receiver<(AskingHost, Job)>, stop: CancellationToken) {
+    async fn serve(self: Rc<Worker>, mut jobs: mpsc::Receiver<(RequestingAgent, Job)>, stop: CancellationToken) {
         let mut tasks = JoinSet::new();
         loop {
             tokio::select! {
@@ -134,7 +134,7 @@ impl Worker {
         }
     }
 
-    async fn run(self: Rc<Worker>, host: AskingHost, job: Job) {
+    async fn run(self: Rc<Worker>, host: RequestingAgent, job: Job) {
         let resolver = self.resolver(host.overrides.clone().unwrap_or_default());
         match job {
             // The host has given up.
@@ -162,21 +162,23 @@ impl Worker {
         if resolvers.len() > RESOLVERS_MAX {
             resolvers.clear();
         }
-        let new = |overrides: &DnsOverrides| Rc::new(Resolver::new(self.config.with(overrides), self.access.clone()));
+        let new = |overrides: &DnsOverrides| {
+            Rc::new(Resolver::new(self.config.with_overrides(overrides), self.access.clone()))
+        };
         Rc::clone(resolvers.entry(overrides).or_insert_with_key(new))
     }
 
     async fn resolve(
         &self,
         resolver: &Resolver,
-        host: &AskingHost,
+        host: &RequestingAgent,
         query: &[u8],
         protocol: Protocol,
-    ) -> Result<Option<Vec<u8>>, NotShown> {
+    ) -> Result<Option<Vec<u8>>, StateUnavailable> {
         let permit = resolver.permit(&self.consensus).await?;
         let resolved = resolver.resolve(query, protocol, &host.name, &self.consensus.view(&permit)?)?;
         Ok(resolved.map(|(message, state)| match host.overrides {
-            Some(_) => followed::with_source(self.source(resolver, state), &message),
+            Some(_) => subscription::with_source(self.source(resolver, state), &message),
             None => message,
         }))
     }
@@ -192,17 +194,17 @@ impl Worker {
     }
 
     /// Does this work after that of the subscriptions that already wait. The thread rests as long as the work has taken.
-    async fn in_turn<T>(&self, work: impl FnOnce() -> T) -> T {
+    async fn throttled<T>(&self, work: impl FnOnce() -> T) -> T {
         let _turn = self.turns.acquire().await.expect("the semaphore is never closed");
         // Timers are too coarse for shorter rests, so these add up.
-        if self.rests_until.get() > Instant::now() + TURN {
-            sleep_until(self.rests_until.get()).await;
+        if self.paused_until.get() > Instant::now() + SLICE_DURATION {
+            sleep_until(self.paused_until.get()).await;
         } else {
             yield_now().await;
         }
         let begun = Instant::now();
         let result = work();
-        self.rests_until.set(self.rests_until.get().max(begun) + begun.elapsed() * 2);
+        self.paused_until.set(self.paused_until.get().max(begun) + begun.elapsed() * 2);
         result
     }
 }
@@ -217,7 +219,7 @@ struct Subscription<'s> {
 }
 
 /// A question of the host.
-struct Followed {
+struct FollowedQuestion {
     question: Query,
     last_change: LastChange,
     progress: Progress,
@@ -241,7 +243,7 @@ struct Round<'r> {
     permit: ReadPermit,
     /// The answers contain at least the changes up to this index.
     not_before: Index,
-    followed: &'r mut [Followed],
+    followed: &'r mut [FollowedQuestion],
     /// The number of the next question.
     next: usize,
     /// The size of the answers that the host has.
@@ -250,15 +252,15 @@ struct Round<'r> {
 
 impl Subscription<'_> {
     /// Sends the answers until this node may not answer.
-    async fn follow(&self, questions: Vec<Query>) -> NotShown {
+    async fn follow(&self, questions: Vec<Query>) -> StateUnavailable {
         let watches = self.worker.consensus.watches();
         let topics: HashSet<_> = questions.iter().flat_map(|question| self.resolver.topics(question)).collect();
         let mut changes = watches.subscribe(topics.into_iter().collect());
         let followed = |question| {
             let last_change = watches.subscribe(self.resolver.topics(&question)).last_change();
-            Followed { question, last_change, progress: Progress::New }
+            FollowedQuestion { question, last_change, progress: Progress::New }
         };
-        let mut followed: Vec<Followed> = questions.into_iter().map(followed).collect();
+        let mut followed: Vec<FollowedQuestion> = questions.into_iter().map(followed).collect();
         let mut frames = Vec::new();
         put_limits(&mut frames, &self.resolver.config.udp);
         self.send(frames).await;
@@ -270,7 +272,7 @@ impl Subscription<'_> {
             if let Err(error) = self.round(&mut followed, &mut bytes).await {
                 return error;
             }
-            let due = confirm_at.get_or_insert_with(|| Instant::now() + CONFIRM_FIRST);
+            let due = confirm_at.get_or_insert_with(|| Instant::now() + FIRST_CONFIRM_DELAY);
             if Instant::now() >= *due {
                 *due = Instant::now() + CONFIRM_INTERVAL;
                 let mut frames = Vec::new();
@@ -280,7 +282,7 @@ impl Subscription<'_> {
                 self.send(frames).await;
             }
             tokio::select! {
-                () = changes.changed() => sleep(PAUSE).await,
+                () = changes.changed() => sleep(DEBOUNCE_DELAY).await,
                 () = sleep_until(*due) => {}
             }
         }
@@ -298,20 +300,20 @@ impl Subscription<'_> {
     }
 
     /// Sends all answers that have changed.
-    async fn round(&self, followed: &mut [Followed], bytes: &mut usize) -> Result<(), NotShown> {
+    async fn round(&self, followed: &mut [FollowedQuestion], bytes: &mut usize) -> Result<(), StateUnavailable> {
         let consensus = &self.worker.consensus;
         let permit = self.resolver.permit(consensus).await?;
         let not_before = consensus.view(&permit)?.applied().map_err(|source| ReadError::State { source })?;
         let mut round = Round { permit, not_before, followed, next: 0, bytes };
-        while round.followed[round.next..].iter().any(Followed::is_due) {
-            let frames = self.worker.in_turn(|| self.turn(&mut round)).await?;
+        while round.followed[round.next..].iter().any(FollowedQuestion::is_due) {
+            let frames = self.worker.throttled(|| self.next_slice(&mut round)).await?;
             self.send(frames).await;
         }
         Ok(())
     }
 
     /// Returns the next answers that have changed.
-    fn turn(&self, round: &mut Round<'_>) -> Result<Vec<u8>, ReadError> {
+    fn next_slice(&self, round: &mut Round<'_>) -> Result<Vec<u8>, ReadError> {
         let begun = Instant::now();
         let view = self.worker.consensus.view(&round.permit)?;
         let mut shared = self.worker.shared.borrow_mut();
@@ -345,7 +347,7 @@ impl Subscription<'_> {
             if sent != Some(hash) {
                 put_answer(&mut frames, number, reply, self.source(answer.state));
             }
-            if frames.len() >= PIECE_BYTES || begun.elapsed() >= TURN {
+            if frames.len() >= SLICE_BYTES || begun.elapsed() >= SLICE_DURATION {
                 break;
             }
         }
@@ -353,7 +355,7 @@ impl Subscription<'_> {
     }
 }
 
-impl Followed {
+impl FollowedQuestion {
     fn is_due(&self) -> bool {
         match self.progress {
             Progress::New => true,

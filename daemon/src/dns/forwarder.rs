@@ -1,15 +1,15 @@
 //! The DNS interface of an agent. It answers repeated questions itself, from answers that a server keeps up to date, and forwards
 //! the others. While no server answers, it returns the last answer.
 
-use super::answer_store::{AnswerStore, Forwarded, Moment, UNUSED_MAX, may_use_token};
+use super::answer_store::{AnswerStore, Forwarded, IDLE_TIMEOUT, UpstreamStatus, may_use_token};
 use super::config::{DnsConfig, DnsOverrides};
-use super::followed::{AnswerFrame, read_answer, read_limits, split_source, take_frame};
 use super::message::{self, Request, Transport};
 use super::records::Reply;
 use super::responder::{Admission, Client};
 use super::shared_replies::SharedReplies;
-use super::tcp::{self, Answers, Connections};
-use super::{DRAIN_MAX, Sockets, on_thread, udp};
+use super::subscription::{AnswerFrame, read_answer, read_limits, split_source, take_frame};
+use super::tcp::{self, Connections, QueryHandler};
+use super::{DRAIN_TIMEOUT, Sockets, on_thread, udp};
 use crate::metrics::{DnsMetrics, DnsResult};
 use crate::upstream::{self, Upstream, UpstreamError};
 use bytes::BytesMut;
@@ -38,19 +38,19 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 /// Queries over UDP that wait for a server at the same time. Further ones get the last answer, or SERVFAIL.
 const QUERIES_MAX: usize = 1_024;
 /// Time limit for the reply of a server. Stub resolvers give up after five seconds.
-const REPLY_MAX: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a name whose last answer may be outdated. Meanwhile this host may find another server, or find that all have failed.
-const FAILOVER_MAX: Duration = Duration::from_secs(4);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(4);
 /// After this time without a leader this host has tried every server, also if they still accept connections.
-const SEARCH_MAX: Duration = Duration::from_secs(15);
+const SEARCH_DURATION_MAX: Duration = Duration::from_secs(15);
 /// How long further questions are collected before all of them are sent to a server again. It doubles each time, because the server has to
 /// send all answers again.
-const GATHER_MIN: Duration = Duration::from_secs(1);
-const GATHER_MAX: Duration = Duration::from_secs(30);
+const BATCH_DELAY_MIN: Duration = Duration::from_secs(1);
+const BATCH_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Pause after a server has stopped to send answers.
-const PAUSE_S: Range<f64> = 0.1..1.0;
+const RETRY_DELAY_S: Range<f64> = 0.1..1.0;
 /// Pause after a server has refused the questions. Versions before 0.3.0 do not know them.
-const REFUSED: Duration = Duration::from_secs(60);
+const REFUSED_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The parts of the DNS interface of an agent.
 pub struct ForwarderParts {
@@ -82,7 +82,7 @@ async fn serve(parts: ForwarderParts, runtime: Handle, stop: CancellationToken) 
         store: RefCell::new(AnswerStore::new(Transport::udp(&config.udp), config.max_stale)),
         overrides: percent_encode(&config.overrides.encode(), NON_ALPHANUMERIC).to_string(),
         warns_of_old_server: Cell::new(config.overrides != DnsOverrides::default()),
-        wanted: Notify::new(),
+        resubscribe: Notify::new(),
     });
     let mut tasks = JoinSet::new();
     for socket in sockets.udp {
@@ -97,7 +97,7 @@ async fn serve(parts: ForwarderParts, runtime: Handle, stop: CancellationToken) 
     });
     while tasks.join_next().await.is_some() {}
     // Replies that take longer are dropped with the thread's tasks.
-    drop(timeout(DRAIN_MAX, connections.drained()).await);
+    drop(timeout(DRAIN_TIMEOUT, connections.drained()).await);
 }
 
 async fn serve_udp(socket: std::net::UdpSocket, forwarder: Rc<Forwarder>, stop: CancellationToken) {
@@ -107,7 +107,7 @@ async fn serve_udp(socket: std::net::UdpSocket, forwarder: Rc<Forwarder>, stop: 
         tracing::error!(?address, %error, "this host no longer serves DNS over UDP; restart it");
     }
     tasks.close();
-    drop(timeout(DRAIN_MAX, tasks.wait()).await);
+    drop(timeout(DRAIN_TIMEOUT, tasks.wait()).await);
 }
 
 /// Answers the queries of a socket until `stop` is cancelled. Each one waits for a server, so many are answered at the same time.
@@ -118,7 +118,7 @@ async fn forward_all(
     stop: &CancellationToken,
 ) -> io::Result<()> {
     socket.set_nonblocking(true)?;
-    let is_wildcard = udp::tell_destination(&socket)?;
+    let is_wildcard = udp::enable_pktinfo(&socket)?;
     let socket = Rc::new(UdpSocket::from_std(socket)?);
     let replies = udp::Replies { socket: Rc::clone(&socket), tasks: tasks.clone() };
     let places = Arc::new(Semaphore::new(QUERIES_MAX));
@@ -131,23 +131,23 @@ async fn forward_all(
             Ok(None) => continue,
             Err(error) => {
                 tracing::warn!(%error, "cannot receive DNS queries");
-                sleep(udp::PAUSE).await;
+                sleep(udp::RETRY_DELAY).await;
                 continue;
             }
         };
         let (query, mut reply) = (&query[..arrived.bytes], Vec::new());
-        let Some(request) = forwarder.answer_here(query, Client::Udp(arrived.client), &mut reply) else {
+        let Some(request) = forwarder.answer_locally(query, Client::Udp(arrived.client), &mut reply) else {
             replies.send(&forwarder.admission, query, &mut reply, arrived).await;
             continue;
         };
         // Not waiting for a slot, because the next queries may need no server.
         let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-            replies.send(&forwarder.admission, query, &mut forwarder.or_last(&request, false, None), arrived).await;
+            replies.send(&forwarder.admission, query, &mut forwarder.or_cached(&request, false, None), arrived).await;
             continue;
         };
         let (query, replies, forwarder) = (query.to_vec(), replies.clone(), Rc::clone(forwarder));
         tasks.spawn_local(async move {
-            let mut reply = forwarder.answer_elsewhere(&request, &query, false).await;
+            let mut reply = forwarder.answer_upstream(&request, &query, false).await;
             replies.send(&forwarder.admission, &query, &mut reply, arrived).await;
             drop(place);
         });
@@ -166,7 +166,7 @@ struct Forwarder {
     /// Whether this host has settings, and has not logged yet that a server ignores them.
     warns_of_old_server: Cell<bool>,
     /// Signals that the answers to more questions should be requested.
-    wanted: Notify,
+    resubscribe: Notify,
 }
 
 /// A server does not send answers.
@@ -184,15 +184,15 @@ enum FollowError {
     Answer(#[from] DecodeError),
 }
 
-impl Answers for Forwarder {
+impl QueryHandler for Forwarder {
     fn admission(&self) -> &Admission {
         &self.admission
     }
 
     async fn answer(&self, query: &[u8], reply: &mut Vec<u8>) -> bool {
         let before = reply.len();
-        if let Some(request) = self.answer_here(query, Client::Tcp, reply) {
-            reply.extend(self.answer_elsewhere(&request, query, true).await);
+        if let Some(request) = self.answer_locally(query, Client::Tcp, reply) {
+            reply.extend(self.answer_upstream(&request, query, true).await);
         }
         reply.len() > before
     }
@@ -200,44 +200,47 @@ impl Answers for Forwarder {
 
 impl Forwarder {
     /// Appends the reply to a query if it needs no server. Otherwise returns the request.
-    fn answer_here(&self, query: &[u8], client: Client, out: &mut Vec<u8>) -> Option<Request> {
+    fn answer_locally(&self, query: &[u8], client: Client, out: &mut Vec<u8>) -> Option<Request> {
         let request = self.admission.admit(query, client, out)?;
-        let moment = self.moment(&request.question);
+        let upstream_status = self.status_for(&request.question);
         let mut store = self.store.borrow_mut();
-        if store.count(&request, query, &moment) {
-            self.wanted.notify_one();
+        if store.record_query(&request, query, &upstream_status) {
+            self.resubscribe.notify_one();
         }
-        let Some(reply) = store.reply(&request, client == Client::Tcp, &moment) else { return Some(request) };
+        let Some(reply) = store.reply(&request, client == Client::Tcp, &upstream_status) else { return Some(request) };
         self.admission.count(&request, result(&reply));
         out.extend(reply);
         None
     }
 
     /// Returns the reply of a server, or else the last one that this host knows.
-    async fn answer_elsewhere(&self, request: &Request, query: &[u8], is_tcp: bool) -> Vec<u8> {
-        let rights = self.moment(&request.question).rights;
+    async fn answer_upstream(&self, request: &Request, query: &[u8], is_tcp: bool) -> Vec<u8> {
+        let acl_version = self.status_for(&request.question).acl_version;
         let forward = async {
             let transport = if is_tcp { "tcp" } else { "udp" };
             let path = format!("/v1/internal/agent/dns?transport={transport}&settings={}", self.overrides);
-            let limit = if self.store.borrow().has_reserve(&request.question) { FAILOVER_MAX } else { REPLY_MAX };
-            let forwarded =
-                self.on_runtime(forward(self.upstream.clone(), path, query.to_vec(), rights, limit)).await.ok()??;
+            let limit =
+                if self.store.borrow().has_fallback(&request.question) { FAILOVER_TIMEOUT } else { REPLY_TIMEOUT };
+            let forwarded = self
+                .on_runtime(forward(self.upstream.clone(), path, query.to_vec(), acl_version, limit))
+                .await
+                .ok()??;
             if forwarded.source.is_none() && self.warns_of_old_server.take() {
                 tracing::warn!(
                     "the server is older than 0.4.0, so its dns.* settings apply instead of those of this host"
                 );
             }
-            self.store.borrow_mut().newest(request, is_tcp, forwarded, &self.moment(&request.question))
+            self.store.borrow_mut().newest(request, is_tcp, forwarded, &self.status_for(&request.question))
         };
-        let reply = self.shared.reply(query, is_tcp, rights, forward).await;
-        self.or_last(request, is_tcp, reply)
+        let reply = self.shared.reply(query, is_tcp, acl_version, forward).await;
+        self.or_cached(request, is_tcp, reply)
     }
 
     /// Returns this reply of a server, or else the last one that this host knows, or else SERVFAIL.
-    fn or_last(&self, request: &Request, is_tcp: bool, reply: Option<Vec<u8>>) -> Vec<u8> {
-        let last = || self.store.borrow_mut().last_reply(request, is_tcp, &self.moment(&request.question));
+    fn or_cached(&self, request: &Request, is_tcp: bool, reply: Option<Vec<u8>>) -> Vec<u8> {
+        let last = || self.store.borrow_mut().last_reply(request, is_tcp, &self.status_for(&request.question));
         let reply = reply.or_else(last).unwrap_or_else(|| {
-            let (mut reply, failed) = (Vec::new(), Reply::of_others(ResponseCode::ServFail));
+            let (mut reply, failed) = (Vec::new(), Reply::non_authoritative(ResponseCode::ServFail));
             message::write(&mut reply, request, &failed, &mut [], Transport::Tcp, &mut rand::rng());
             reply
         });
@@ -247,14 +250,14 @@ impl Forwarder {
 
     /// Lets a server send the answers to repeated questions, and each one again when it changes.
     async fn follow(&self) {
-        let mut gather = GATHER_MIN;
+        let mut gather = BATCH_DELAY_MIN;
         loop {
-            let (questions, request) = self.store.borrow_mut().begin(&self.anonymous());
+            let (questions, request) = self.store.borrow_mut().subscribe(&self.anonymous_status());
             let more = async {
                 // Queries that arrived before the last request may have signalled as well.
-                while !self.store.borrow().is_outdated(&self.anonymous()) {
+                while !self.store.borrow().is_outdated(&self.anonymous_status()) {
                     // Nothing signals that a question is no longer asked.
-                    drop(timeout(UNUSED_MAX, self.wanted.notified()).await);
+                    drop(timeout(IDLE_TIMEOUT, self.resubscribe.notified()).await);
                 }
                 sleep(gather).await;
             };
@@ -262,17 +265,17 @@ impl Forwarder {
                 more.await;
                 continue;
             }
-            let receiving = self.upstream.moved().run_until_cancelled_owned(self.receive(&questions, request));
+            let receiving = self.upstream.switched().run_until_cancelled_owned(self.receive(&questions, request));
             let ended = tokio::select! {
                 ended = receiving => ended,
                 () = more => {
-                    gather = (gather * 2).min(GATHER_MAX);
+                    gather = (gather * 2).min(BATCH_DELAY_MAX);
                     continue;
                 }
             };
-            self.store.borrow_mut().end(&self.anonymous());
+            self.store.borrow_mut().unsubscribe(&self.anonymous_status());
             match ended {
-                Some(Err(FollowError::Refused(_))) => sleep(REFUSED).await,
+                Some(Err(FollowError::Refused(_))) => sleep(REFUSED_BACKOFF).await,
                 ended => {
                     tracing::debug!(?ended, "no server keeps the DNS answers of this host up to date; trying again");
                     self.pause().await;
@@ -285,7 +288,7 @@ impl Forwarder {
     /// would compete with those of all other hosts.
     async fn pause(&self) {
         loop {
-            sleep(Duration::from_secs_f64(rand::random_range(PAUSE_S))).await;
+            sleep(Duration::from_secs_f64(rand::random_range(RETRY_DELAY_S))).await;
             if self.upstream.unconnected().is_none() {
                 return;
             }
@@ -310,13 +313,13 @@ impl Forwarder {
             while let Some(frame) = take_frame(&mut received)? {
                 let mut store = self.store.borrow_mut();
                 if !std::mem::replace(&mut has_limits, true) {
-                    store.limit(read_limits(&frame)?);
+                    store.set_udp_limits(read_limits(&frame)?);
                     continue;
                 }
                 let AnswerFrame { number, reply, source } = read_answer(&frame)?;
                 match (questions.get(number), source) {
-                    (Some(question), _) => store.learn(question, reply, source, &self.anonymous()),
-                    (None, Some(source)) => store.confirm(source, &self.anonymous()),
+                    (Some(question), _) => store.store_answer(question, reply, source, &self.anonymous_status()),
+                    (None, Some(source)) => store.confirm(source, &self.anonymous_status()),
                     (None, None) => {}
                 }
             }
@@ -325,21 +328,26 @@ impl Forwarder {
     }
 
     /// Returns the current upstream status for a question.
-    fn moment(&self, question: &Query) -> Moment {
-        let moment = self.anonymous();
-        if may_use_token(question) { Moment { rights: self.upstream.revoked().get(), ..moment } } else { moment }
+    fn status_for(&self, question: &Query) -> UpstreamStatus {
+        let upstream_status = self.anonymous_status();
+        if may_use_token(question) {
+            UpstreamStatus { acl_version: self.upstream.revoked().get(), ..upstream_status }
+        } else {
+            upstream_status
+        }
     }
 
     /// Returns the current upstream status for questions that only depend on the permissions of clients without a token.
-    fn anonymous(&self) -> Moment {
+    fn anonymous_status(&self) -> UpstreamStatus {
         let upstream = &self.upstream;
         let silence = upstream.silence();
-        Moment {
+        UpstreamStatus {
             now: Instant::now(),
             reach: upstream.reach(),
-            have_all_failed: silence.is_some_and(|silence| silence > SEARCH_MAX) || upstream.unconnected().is_some(),
+            have_all_failed: silence.is_some_and(|silence| silence > SEARCH_DURATION_MAX)
+                || upstream.unconnected().is_some(),
             silence,
-            rights: upstream.dns_rights(),
+            acl_version: upstream.dns_acl_version(),
         }
     }
 
@@ -351,11 +359,17 @@ impl Forwarder {
 }
 
 /// Returns the reply of a server. A query changes nothing, so it is sent again if its connection was lost.
-async fn forward(upstream: Upstream, path: String, query: Vec<u8>, rights: u64, limit: Duration) -> Option<Forwarded> {
+async fn forward(
+    upstream: Upstream,
+    path: String,
+    query: Vec<u8>,
+    acl_version: u64,
+    limit: Duration,
+) -> Option<Forwarded> {
     let request = || upstream::request(Method::POST, &path, query.clone()).ok();
     let answered = timeout(limit, async {
-        match upstream.ask(request()?).await {
-            Err(UpstreamError::Lost) => upstream.ask(request()?).await.ok(),
+        match upstream.call(request()?).await {
+            Err(UpstreamError::Lost) => upstream.call(request()?).await.ok(),
             answered => answered.ok(),
         }
     });
@@ -364,10 +378,10 @@ async fn forward(upstream: Upstream, path: String, query: Vec<u8>, rights: u64, 
         return None;
     }
     if answer.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "application/dns-message") {
-        return Some(Forwarded { message: answer.body().to_vec(), source: None, rights });
+        return Some(Forwarded { message: answer.body().to_vec(), source: None, acl_version });
     }
     let (source, message) = split_source(answer.body()).ok()?;
-    Some(Forwarded { message: message.to_vec(), source: Some(source), rights })
+    Some(Forwarded { message: message.to_vec(), source: Some(source), acl_version })
 }
 
 /// Returns the result for the metrics.

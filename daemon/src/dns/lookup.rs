@@ -2,12 +2,12 @@
 
 use super::config::RecordRules;
 use super::names::{CatalogNames, Kind};
-use super::records::{Entry, Owner, Record, Reply, Tail, Target};
+use super::records::{Entry, Owner, Record, Reply, Suffix, Target};
 use super::zone::{NameCategory, Subject, Zone};
 use crate::acl::{Access, AccessError, Guard};
 use crate::go_format::duration::parse_duration;
-use crate::prepared_query::near::{Near, Vantage};
-use crate::prepared_query::{QueryError, finds, holder, resolved};
+use crate::prepared_query::near::{ClientLocation, Near};
+use crate::prepared_query::{QueryError, resolved, selects, token_holder};
 use crate::telemetry::chain;
 use crate::watch::Topic;
 use hickory_proto::op::ResponseCode;
@@ -21,7 +21,7 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 
 /// The service whose instances are the members of the cluster. They are the name servers of its domains.
-const SERVERS: &str = "consul";
+const SERVER_SERVICE: &str = "consul";
 /// Maximum number of name servers in an answer.
 const SERVERS_MAX: usize = 3;
 /// Maximum number of aliases that are followed.
@@ -52,11 +52,11 @@ pub(super) struct Lookup<'a> {
 
 /// Returns the topics on which an answer depends, as far as the question determines them.
 pub(super) fn topics(zone: &Zone, name: &Name, kind: RecordType) -> Vec<Topic> {
-    let NameCategory::Ours(domain) = zone.place(name) else { return Vec::new() };
+    let NameCategory::Ours(domain) = zone.category(name) else { return Vec::new() };
     let of_service =
         |name: &str| [WatchKind::Services, WatchKind::Checks].map(|it| Topic::key(it, name.as_bytes())).into();
     match (kind, zone.subject(name, domain)) {
-        (RecordType::SOA | RecordType::NS, Subject::Parent) => of_service(SERVERS),
+        (RecordType::SOA | RecordType::NS, Subject::Parent) => of_service(SERVER_SERVICE),
         (_, Subject::Service { name, .. }) => of_service(&name),
         (_, Subject::Node { name }) => vec![Topic::key(WatchKind::Nodes, name.as_bytes())],
         // A prepared query may select any service.
@@ -86,7 +86,7 @@ enum ServiceTarget {
 }
 
 /// An instance that clients may use.
-struct Usable<'v> {
+struct UsableInstance<'v> {
     instance: Instance<'v>,
     weight: u16,
 }
@@ -97,8 +97,8 @@ impl Lookup<'_> {
     }
 
     fn follow(&self, name: &Name, kind: RecordType, aliases_left: u8) -> Result<Reply, StateError> {
-        let NameCategory::Ours(domain) = self.zone.place(name) else {
-            return Ok(Reply::of_others(ResponseCode::Refused));
+        let NameCategory::Ours(domain) = self.zone.category(name) else {
+            return Ok(Reply::non_authoritative(ResponseCode::Refused));
         };
         let asked = DomainQuestion { name, domain, kind, aliases_left };
         match kind {
@@ -117,32 +117,34 @@ impl Lookup<'_> {
             Subject::Service { name, tag } => self.service(asked, &name, tag.as_deref()),
             Subject::Node { name } => self.node(asked, &name),
             Subject::Query { name } => self.query(asked, &name),
-            Subject::Address(address) => Ok(self.only(asked, address_record(kind, self.rules.node_ttl, address))),
-            Subject::Parent => Ok(self.nothing(domain, ResponseCode::NoError)),
-            Subject::Nothing => Ok(self.nothing(domain, ResponseCode::NXDomain)),
+            Subject::Address(address) => {
+                Ok(self.single_reply(asked, address_record(kind, self.rules.node_ttl, address)))
+            }
+            Subject::Parent => Ok(self.negative_reply(domain, ResponseCode::NoError)),
+            Subject::Nothing => Ok(self.negative_reply(domain, ResponseCode::NXDomain)),
         }
     }
 
     /// Returns a reply with this record, or a reply without answers if there is no such record.
-    fn only(&self, asked: DomainQuestion<'_>, record: Option<Record>) -> Reply {
+    fn single_reply(&self, asked: DomainQuestion<'_>, record: Option<Record>) -> Reply {
         match record {
             Some(record) => Reply { entries: vec![Entry::alone(record)], ..Reply::of(ResponseCode::NoError) },
-            None => self.nothing(asked.domain, ResponseCode::NoError),
+            None => self.negative_reply(asked.domain, ResponseCode::NoError),
         }
     }
 
     /// Returns a reply without answers, with the time for which resolvers may cache it.
-    fn nothing(&self, domain: &Name, code: ResponseCode) -> Reply {
+    fn negative_reply(&self, domain: &Name, code: ResponseCode) -> Reply {
         Reply { authority: self.authority(domain), ..Reply::of(code) }
     }
 
     /// Returns the reply for a name without records. The name exists if there is another name below it (RFC 8020).
-    fn absent(&self, asked: DomainQuestion<'_>, has_below: bool) -> Reply {
-        self.nothing(asked.domain, if has_below { ResponseCode::NoError } else { ResponseCode::NXDomain })
+    fn absent_reply(&self, asked: DomainQuestion<'_>, has_below: bool) -> Reply {
+        self.negative_reply(asked.domain, if has_below { ResponseCode::NoError } else { ResponseCode::NXDomain })
     }
 
-    fn has_below(&self, kind: Kind, name: &str) -> Result<bool, StateError> {
-        lock(self.names).has_below(self.view, self.guard, self.zone, (kind, name))
+    fn has_subdomain(&self, kind: Kind, name: &str) -> Result<bool, StateError> {
+        lock(self.names).has_subdomain(self.view, self.guard, self.zone, (kind, name))
     }
 
     fn authority(&self, domain: &Name) -> Vec<Entry> {
@@ -157,10 +159,10 @@ impl Lookup<'_> {
     fn servers(&self, domain: &Name) -> Result<Vec<Entry>, StateError> {
         let ttl = self.rules.node_ttl;
         let mut servers = Vec::new();
-        for Usable { instance, .. } in self.usable(SERVERS, None)? {
+        for UsableInstance { instance, .. } in self.usable(SERVER_SERVICE, None)? {
             let node = &instance.node.value;
             let Some(name) = self.zone.node_name(node.name, domain).map(|name| name.to_lowercase()) else { continue };
-            let target = Target { at: NS_TARGET_AT, head: head(node.name), tail: Tail::Node };
+            let target = Target { at: NS_TARGET_AT, prefix_bytes: label_bytes(node.name), suffix: Suffix::Node };
             let Some(record) = Record::new(Owner::name(domain), ttl, RData::NS(NS(name))) else { continue };
             let address = node.address.parse().ok().and_then(|address| data_of(RecordType::ANY, address));
             let glue = address.and_then(|data| Record::new(Owner::Target, ttl, data));
@@ -176,24 +178,24 @@ impl Lookup<'_> {
     fn node(&self, asked: DomainQuestion<'_>, name: &str) -> Result<Reply, StateError> {
         use RecordType as T;
         let Some(node) = self.view.node(name)?.filter(|node| self.guard.shows_node(node.value.name)) else {
-            let reply = self.absent(asked, self.has_below(Kind::Node, name)?);
+            let reply = self.absent_reply(asked, self.has_subdomain(Kind::Node, name)?);
             // It depends on the names of other hosts, too.
-            return Ok(Reply { can_be_kept: false, ..reply });
+            return Ok(Reply { is_cacheable: false, ..reply });
         };
         if !matches!(asked.kind, T::A | T::AAAA | T::ANY | T::TXT) {
-            return Ok(self.nothing(asked.domain, ResponseCode::NoError));
+            return Ok(self.negative_reply(asked.domain, ResponseCode::NoError));
         }
         let (node, ttl) = (node.value, self.rules.node_ttl);
-        let notes = notes(&node, &Owner::Question, ttl);
+        let notes = metadata_records(&node, &Owner::Question, ttl);
         let mut reply = Reply::of(ResponseCode::NoError);
         if asked.kind != T::TXT {
-            match spot_of_node(&node, asked.kind) {
+            match node_target(&node, asked.kind) {
                 Some(ServiceTarget::Address(address)) => {
                     reply.entries.extend(address_record(asked.kind, ttl, address).map(Entry::alone));
                 }
                 Some(ServiceTarget::Name(target)) => {
                     reply.entries.extend(self.alias(asked, &target, ttl)?);
-                    reply.can_be_kept = false;
+                    reply.is_cacheable = false;
                 }
                 None => {}
             }
@@ -201,7 +203,7 @@ impl Lookup<'_> {
         if matches!(asked.kind, T::TXT | T::ANY) {
             reply.entries.extend(notes.into_iter().map(Entry::alone));
         } else {
-            reply.notes = notes;
+            reply.optional = notes;
         }
         if reply.entries.is_empty() {
             reply.authority = self.authority(asked.domain);
@@ -212,7 +214,7 @@ impl Lookup<'_> {
     fn service(&self, asked: DomainQuestion<'_>, name: &str, tag: Option<&str>) -> Result<Reply, StateError> {
         let usable = self.usable(name, tag)?;
         if !usable.is_empty() {
-            return self.found(asked, &usable, false);
+            return self.instances_reply(asked, &usable, false);
         }
         let has_below = match tag {
             // A name such as `_web._tcp.service.consul`.
@@ -224,7 +226,7 @@ impl Lookup<'_> {
                 usable.instance.service.value.tags.iter().flatten().any(|own| ends(own))
             }),
         };
-        Ok(self.absent(asked, has_below))
+        Ok(self.absent_reply(asked, has_below))
     }
 
     /// Runs a prepared query.
@@ -232,52 +234,57 @@ impl Lookup<'_> {
         let query = match resolved(name, self.view) {
             Ok(query) => query,
             Err(QueryError::State(error)) => return Err(error),
-            Err(QueryError::None) => return Ok(self.absent(asked, self.has_below(Kind::Query, name)?)),
+            Err(QueryError::NotFound) => return Ok(self.absent_reply(asked, self.has_subdomain(Kind::Query, name)?)),
             Err(error @ (QueryError::Template(_) | QueryError::Damaged { .. })) => {
                 tracing::debug!(error = chain(&error), "a prepared query cannot be run");
                 return Ok(Reply::of(ResponseCode::ServFail));
             }
         };
-        let guard = match holder(&query).map(|holder| self.access.guard(holder, self.view)) {
+        let guard = match token_holder(&query).map(|holder| self.access.guard(holder, self.view)) {
             None => self.guard.clone(),
             Some(Ok(guard)) => guard,
             Some(Err(AccessError::State(error))) => return Err(error),
             // The token of the query was deleted, and its permissions with it.
-            Some(Err(AccessError::Unknown)) => return Ok(self.nothing(asked.domain, ResponseCode::NXDomain)),
+            Some(Err(AccessError::Unknown)) => return Ok(self.negative_reply(asked.domain, ResponseCode::NXDomain)),
         };
         let mut usable = self.matching(&query.service.service, |instance, checks| {
-            let is_found = guard.shows_instance(instance) && finds(&query.service, instance, checks);
+            let is_found = guard.shows_instance(instance) && selects(&query.service, instance, checks);
             is_found.then(|| match worst(checks) {
                 CheckStatus::Passing => instance.service.value.weight_passing,
                 CheckStatus::Warning | CheckStatus::Critical => instance.service.value.weight_warning,
             })
         })?;
         if usable.is_empty() {
-            return Ok(self.nothing(asked.domain, ResponseCode::NXDomain));
+            return Ok(self.negative_reply(asked.domain, ResponseCode::NXDomain));
         }
-        let near = Near::of(&query.service.near, &Vantage { host: self.node.into(), client: None });
+        let near = Near::of(&query.service.near, &ClientLocation { host: self.node.into(), client: None });
         near.arrange(&mut usable, |it| (it.instance.node.value.name, it.instance.node.value.address));
         let ttl = parse_duration(query.dns.ttl.as_bytes()).and_then(|ttl| u32::try_from(ttl / 1_000_000_000).ok());
         let rules = RecordRules { service_ttl: ttl.unwrap_or(self.rules.service_ttl), ..*self.rules };
         let is_ordered = near != Near::Nowhere;
-        let reply = Lookup { rules: &rules, guard: &guard, ..*self }.found(asked, &usable, is_ordered)?;
-        Ok(Reply { is_ordered, can_be_kept: reply.can_be_kept && !is_ordered, ..reply })
+        let reply = Lookup { rules: &rules, guard: &guard, ..*self }.instances_reply(asked, &usable, is_ordered)?;
+        Ok(Reply { is_ordered, is_cacheable: reply.is_cacheable && !is_ordered, ..reply })
     }
 
     /// Returns the records of these instances. `is_ordered`: clients prefer the first ones.
-    fn found(&self, asked: DomainQuestion<'_>, usable: &[Usable<'_>], is_ordered: bool) -> Result<Reply, StateError> {
+    fn instances_reply(
+        &self,
+        asked: DomainQuestion<'_>,
+        usable: &[UsableInstance<'_>],
+        is_ordered: bool,
+    ) -> Result<Reply, StateError> {
         let reply = match asked.kind {
-            RecordType::SRV => self.places(asked, usable)?,
+            RecordType::SRV => self.srv_reply(asked, usable)?,
             _ => self.addresses(asked, usable, is_ordered)?,
         };
         if reply.entries.is_empty() {
-            return Ok(self.nothing(asked.domain, ResponseCode::NoError));
+            return Ok(self.negative_reply(asked.domain, ResponseCode::NoError));
         }
         Ok(reply)
     }
 
     /// Returns the instances with this tag that have no critical check, sorted by the name of their host.
-    fn usable(&self, name: &str, tag: Option<&str>) -> Result<Vec<Usable<'_>>, StateError> {
+    fn usable(&self, name: &str, tag: Option<&str>) -> Result<Vec<UsableInstance<'_>>, StateError> {
         self.matching(name, |instance, checks| {
             let service = &instance.service.value;
             let has = |tag: &str| service.tags.iter().flatten().any(|own| own.eq_ignore_ascii_case(tag));
@@ -298,13 +305,13 @@ impl Lookup<'_> {
         &self,
         name: &str,
         weigh: impl Fn(&Instance<'_>, &[Row<Check<'_>>]) -> Option<u32>,
-    ) -> Result<Vec<Usable<'_>>, StateError> {
+    ) -> Result<Vec<UsableInstance<'_>>, StateError> {
         let mut usable = Vec::new();
         for instance in self.view.instances(name)? {
             let mut checks = self.view.checks_of_instance(instance.node.value.name, "")?;
             checks.extend(self.view.checks_of_instance(instance.node.value.name, instance.service.value.id)?);
             if let Some(weight) = weigh(&instance, &checks) {
-                usable.push(Usable { weight: u16::try_from(weight).unwrap_or(u16::MAX), instance });
+                usable.push(UsableInstance { weight: u16::try_from(weight).unwrap_or(u16::MAX), instance });
             }
         }
         Ok(usable)
@@ -315,15 +322,15 @@ impl Lookup<'_> {
     fn addresses(
         &self,
         asked: DomainQuestion<'_>,
-        usable: &[Usable<'_>],
+        usable: &[UsableInstance<'_>],
         is_ordered: bool,
     ) -> Result<Reply, StateError> {
         let ttl = self.rules.service_ttl;
         let mut reply = Reply::of(ResponseCode::NoError);
         let mut seen = HashSet::new();
         let mut aliases = Vec::new();
-        for Usable { instance, .. } in usable {
-            match self.spot(asked, instance) {
+        for UsableInstance { instance, .. } in usable {
+            match self.instance_target(asked, instance) {
                 Some(ServiceTarget::Address(address)) if seen.insert(address) => {
                     reply.entries.extend(address_record(asked.kind, ttl, address).map(Entry::alone));
                 }
@@ -334,45 +341,45 @@ impl Lookup<'_> {
         let alias = if is_ordered { aliases.first() } else { aliases.choose(&mut rand::rng()) };
         if let Some(alias) = alias.filter(|_| reply.entries.is_empty()) {
             reply.entries.extend(self.alias(asked, alias, ttl)?);
-            reply.can_be_kept = false;
+            reply.is_cacheable = false;
         }
         Ok(reply)
     }
 
     /// Returns the host and the port of each instance of a service.
-    fn places(&self, asked: DomainQuestion<'_>, usable: &[Usable<'_>]) -> Result<Reply, StateError> {
+    fn srv_reply(&self, asked: DomainQuestion<'_>, usable: &[UsableInstance<'_>]) -> Result<Reply, StateError> {
         let ttl = self.rules.service_ttl;
         let mut reply = Reply::of(ResponseCode::NoError);
         let (mut seen, mut noted) = (HashSet::new(), HashSet::new());
         // Many instances may have the same name as their address, so each name is resolved once.
         let mut resolved: HashMap<Name, Vec<Record>> = HashMap::new();
-        for Usable { instance, weight } in usable {
+        for UsableInstance { instance, weight } in usable {
             let (node, service) = (&instance.node.value, &instance.service.value);
             if !seen.insert((node.name, service.address, service.port)) {
                 continue;
             }
-            let entry = match self.spot(asked, instance) {
+            let entry = match self.instance_target(asked, instance) {
                 Some(ServiceTarget::Address(address)) => {
                     // If the name of a host cannot be part of a DNS name, its address is used instead.
                     let by_node = self.zone.node_name(node.name, asked.domain).filter(|_| service.address.is_empty());
-                    let (name, head, tail) = match by_node {
-                        Some(name) => (name, head(node.name), Tail::Node),
+                    let (name, prefix_bytes, suffix) = match by_node {
+                        Some(name) => (name, label_bytes(node.name), Suffix::Node),
                         None => {
                             let Some(name) = self.zone.address_name(address, asked.domain) else { continue };
-                            (name, if address.is_ipv4() { 9 } else { 33 }, Tail::Address)
+                            (name, if address.is_ipv4() { 9 } else { 33 }, Suffix::Address)
                         }
                     };
                     let glue = data_of(RecordType::ANY, address).and_then(|data| Record::new(Owner::Target, ttl, data));
-                    let target = Some(Target { at: SRV_TARGET_AT, head, tail });
+                    let target = Some(Target { at: SRV_TARGET_AT, prefix_bytes, suffix });
                     let glue = glue.into_iter().collect();
                     srv(ttl, *weight, service.port, name).map(|record| Entry { target, glue, ..Entry::alone(record) })
                 }
                 Some(ServiceTarget::Name(name)) => {
-                    reply.can_be_kept = false;
+                    reply.is_cacheable = false;
                     let glue = match resolved.get(&name) {
                         Some(glue) => glue.clone(),
                         None => {
-                            let glue = self.behind(&name, RecordType::ANY, asked.aliases_left)?;
+                            let glue = self.target_records(&name, RecordType::ANY, asked.aliases_left)?;
                             resolved.entry(name.clone()).or_insert(glue).clone()
                         }
                     };
@@ -382,28 +389,28 @@ impl Lookup<'_> {
             };
             reply.entries.extend(entry);
             if noted.insert(node.name)
-                && let Some(owner) = self.zone.node_name(node.name, asked.domain).filter(|_| has_notes(node))
+                && let Some(owner) = self.zone.node_name(node.name, asked.domain).filter(|_| has_metadata(node))
             {
-                reply.notes.extend(notes(node, &Owner::name(&owner), ttl));
+                reply.optional.extend(metadata_records(node, &Owner::name(&owner), ttl));
             }
         }
         Ok(reply)
     }
 
     /// Returns where clients that ask for records of this type can reach an instance.
-    fn spot(&self, asked: DomainQuestion<'_>, instance: &Instance<'_>) -> Option<ServiceTarget> {
+    fn instance_target(&self, asked: DomainQuestion<'_>, instance: &Instance<'_>) -> Option<ServiceTarget> {
         let service = &instance.service.value;
         let tagged = |tag: &str| {
             let mut addresses = service.tagged_addresses.iter().flatten();
             addresses.find(|(name, ..)| *name == tag).map(|(_, address, _)| *address)
         };
         if service.address.is_empty() {
-            return spot("", tagged, asked.kind).or_else(|| spot_of_node(&instance.node.value, asked.kind));
+            return select_target("", tagged, asked.kind).or_else(|| node_target(&instance.node.value, asked.kind));
         }
-        let spot = spot(service.address, tagged, asked.kind)?;
+        let spot = select_target(service.address, tagged, asked.kind)?;
         // If the address of a service is the queried name itself, the address of its host is used.
         match spot {
-            ServiceTarget::Name(name) if name == *asked.name => spot_of_node(&instance.node.value, asked.kind),
+            ServiceTarget::Name(name) if name == *asked.name => node_target(&instance.node.value, asked.kind),
             spot => Some(spot),
         }
     }
@@ -415,15 +422,15 @@ impl Lookup<'_> {
         };
         let chain = match asked.kind {
             RecordType::CNAME => Vec::new(),
-            kind => self.behind(target, kind, asked.aliases_left)?,
+            kind => self.target_records(target, kind, asked.aliases_left)?,
         };
         Ok(Some(Entry { chain, ..Entry::alone(record) }))
     }
 
     /// Returns the records of another name, if this node answers for it.
-    fn behind(&self, name: &Name, kind: RecordType, aliases_left: u8) -> Result<Vec<Record>, StateError> {
+    fn target_records(&self, name: &Name, kind: RecordType, aliases_left: u8) -> Result<Vec<Record>, StateError> {
         let Some(aliases_left) = aliases_left.checked_sub(1) else { return Ok(Vec::new()) };
-        if !matches!(self.zone.place(name), NameCategory::Ours(_)) {
+        if !matches!(self.zone.category(name), NameCategory::Ours(_)) {
             return Ok(Vec::new());
         }
         let kind = if kind == RecordType::AAAA { kind } else { RecordType::A };
@@ -443,7 +450,7 @@ fn worst(checks: &[Row<Check<'_>>]) -> CheckStatus {
 }
 
 /// Returns the size of the labels of a host's name.
-fn head(node: &str) -> usize {
+fn label_bytes(node: &str) -> usize {
     node.len() + 1
 }
 
@@ -451,14 +458,18 @@ fn srv(ttl: u32, weight: u16, port: u16, target: Name) -> Option<Record> {
     Record::new(Owner::Question, ttl, RData::SRV(SRV::new(1, weight, port, target)))
 }
 
-fn spot_of_node(node: &Node<'_>, kind: RecordType) -> Option<ServiceTarget> {
+fn node_target(node: &Node<'_>, kind: RecordType) -> Option<ServiceTarget> {
     let tagged =
         |tag: &str| node.tagged_addresses.iter().flatten().find(|(name, _)| *name == tag).map(|(_, address)| *address);
-    spot(node.address, tagged, kind)
+    select_target(node.address, tagged, kind)
 }
 
 /// Returns an address of the requested family. A host with addresses of both families has the second one as a tagged address.
-fn spot<'v>(address: &'v str, tagged: impl Fn(&str) -> Option<&'v str>, kind: RecordType) -> Option<ServiceTarget> {
+fn select_target<'v>(
+    address: &'v str,
+    tagged: impl Fn(&str) -> Option<&'v str>,
+    kind: RecordType,
+) -> Option<ServiceTarget> {
     let of_family = match kind {
         RecordType::A => tagged("lan_ipv4").and_then(|text| text.parse().ok()).filter(IpAddr::is_ipv4),
         RecordType::AAAA => tagged("lan_ipv6").and_then(|text| text.parse().ok()).filter(IpAddr::is_ipv6),
@@ -492,12 +503,12 @@ fn data_of(kind: RecordType, address: IpAddr) -> Option<RData> {
     }
 }
 
-fn has_notes(node: &Node<'_>) -> bool {
+fn has_metadata(node: &Node<'_>) -> bool {
     node.meta.as_ref().is_some_and(|meta| !meta.is_empty())
 }
 
 /// Returns the metadata of a host as TXT records in the format of RFC 1464.
-fn notes(node: &Node<'_>, owner: &Owner, ttl: u32) -> Vec<Record> {
+fn metadata_records(node: &Node<'_>, owner: &Owner, ttl: u32) -> Vec<Record> {
     let text = |(key, value): &(&str, &str)| {
         let is_plain = key.get(..8).is_some_and(|start| start.eq_ignore_ascii_case("rfc1035-"));
         let text = if is_plain { (*value).to_owned() } else { attribute(key, value) };

@@ -1,7 +1,7 @@
 //! Parses queries, and writes as much of the answer as the client accepts.
 
 use super::config::UdpLimits;
-use super::records::{Entry, Owner, Record, Reply, Tail, Target, put_name};
+use super::records::{Entry, Owner, Record, Reply, Suffix, Target, put_name};
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
 use hickory_proto::rr::{DNSClass, RecordType};
@@ -27,12 +27,12 @@ pub(super) struct Request {
     recursion_desired: bool,
     checking_disabled: bool,
     pub(super) question: Query,
-    extension: Option<Extension>,
+    extension: Option<EdnsOptions>,
 }
 
 /// The EDNS options of a client.
 #[derive(Debug)]
-struct Extension {
+struct EdnsOptions {
     /// The largest reply over UDP that the client accepts.
     bytes_max: u16,
     subnet: Option<ClientSubnet>,
@@ -42,7 +42,7 @@ struct Extension {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Unanswerable {
     /// Gets no reply, because it is itself a reply or no DNS message. Otherwise two servers could answer each other forever.
-    Silent,
+    Ignored,
     /// Gets this reply.
     Refused(ResponseCode, Vec<u8>),
 }
@@ -70,7 +70,7 @@ impl Transport {
 /// Parses a query.
 pub(super) fn read(bytes: &[u8]) -> Result<Request, Unanswerable> {
     if bytes.len() < HEADER_BYTES || bytes[2] & 0x80 != 0 {
-        return Err(Unanswerable::Silent);
+        return Err(Unanswerable::Ignored);
     }
     if bytes[2] & 0x78 != 0 {
         return Err(refused(bytes, ResponseCode::NotImp));
@@ -89,7 +89,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<Request, Unanswerable> {
                 Some(EdnsOption::Subnet(subnet)) => Some(*subnet),
                 _ => None,
             };
-            Some(Extension { bytes_max: edns.max_payload(), subnet })
+            Some(EdnsOptions { bytes_max: edns.max_payload(), subnet })
         }
         None => None,
     };
@@ -156,7 +156,7 @@ pub(super) fn with_length(message: &[u8]) -> Vec<u8> {
 /// Returns the reply to an unsupported version of EDNS. It states that this node supports version 0.
 fn bad_version(query: &[u8]) -> Unanswerable {
     let Unanswerable::Refused(code, mut reply) = refused(query, ResponseCode::BADVERS) else {
-        return Unanswerable::Silent;
+        return Unanswerable::Ignored;
     };
     reply[11] = 1;
     put_extension(&mut reply, 512, ResponseCode::BADVERS.high(), None);
@@ -173,7 +173,7 @@ pub(super) fn write(
     transport: Transport,
     random: &mut impl Rng,
 ) -> bool {
-    let (bytes_max, entries_max) = request.room(transport);
+    let (bytes_max, entries_max) = request.reply_limits(transport);
     let mut page = MessageWriter::begin(out, request, bytes_max);
     let picked_max = entries_max.min(page.entries_max()).min(order.len());
     let picked = if reply.is_ordered { &mut order[..picked_max] } else { order.partial_shuffle(random, picked_max).0 };
@@ -188,10 +188,10 @@ pub(super) fn write(
         page.counts[1] += page.put_entry(entry).unwrap_or(0);
     }
     page.put_glue();
-    let notes: usize = reply.notes.iter().map(|note| owner_bytes(&note.owner) + note.body.len()).sum();
-    if !is_cut && notes <= page.left() {
-        reply.notes.iter().for_each(|note| page.put(note, None));
-        page.counts[2] += to_u16(reply.notes.len());
+    let notes: usize = reply.optional.iter().map(|note| owner_bytes(&note.owner) + note.body.len()).sum();
+    if !is_cut && notes <= page.bytes_left() {
+        reply.optional.iter().for_each(|note| page.put(note, None));
+        page.counts[2] += to_u16(reply.optional.len());
     }
     let marks_truncated = matches!(transport, Transport::Udp { marks_truncated: true, .. });
     page.end(request, reply, is_cut && marks_truncated);
@@ -199,7 +199,7 @@ pub(super) fn write(
 }
 
 /// Appends a reply that only asks the client to repeat the query over TCP.
-pub(super) fn write_ask_again(out: &mut Vec<u8>, request: &Request) {
+pub(super) fn write_truncated(out: &mut Vec<u8>, request: &Request) {
     let mut page = MessageWriter::begin(out, request, PLAIN_BYTES);
     page.put_glue();
     page.end(request, &Reply::of(ResponseCode::NoError), true);
@@ -207,7 +207,7 @@ pub(super) fn write_ask_again(out: &mut Vec<u8>, request: &Request) {
 
 impl Request {
     /// Returns the maximum size and the maximum number of answers of the reply.
-    fn room(&self, transport: Transport) -> (usize, usize) {
+    fn reply_limits(&self, transport: Transport) -> (usize, usize) {
         match transport {
             Transport::Tcp => (MESSAGE_BYTES_MAX, usize::MAX),
             Transport::Udp { answers_max, bytes_max, .. } => {
@@ -228,11 +228,11 @@ struct MessageWriter<'p> {
     /// The number of records in the sections answer, authority and additional.
     counts: [u16; 3],
     /// Written records whose targets have addresses, with their offsets.
-    placed: Vec<(&'p Entry, usize)>,
+    pending_glue: Vec<(&'p Entry, usize)>,
     /// The size of these addresses, which follow after all other sections.
     glue_bytes: usize,
     /// The offsets at which common suffixes of names are written in full.
-    tails: [Option<u16>; 2],
+    suffixes: [Option<u16>; 2],
 }
 
 impl<'p> MessageWriter<'p> {
@@ -242,51 +242,59 @@ impl<'p> MessageWriter<'p> {
         put_name(out, request.question.name());
         out.extend_from_slice(&u16::from(request.question.query_type()).to_be_bytes());
         out.extend_from_slice(&u16::from(request.question.query_class()).to_be_bytes());
-        let extension = request.extension.as_ref().map_or(0, Extension::bytes);
+        let extension = request.extension.as_ref().map_or(0, EdnsOptions::bytes);
         let bytes_max = bytes_max - extension;
-        MessageWriter { out, start, bytes_max, counts: [0; 3], placed: Vec::new(), glue_bytes: 0, tails: [None; 2] }
+        MessageWriter {
+            out,
+            start,
+            bytes_max,
+            counts: [0; 3],
+            pending_glue: Vec::new(),
+            glue_bytes: 0,
+            suffixes: [None; 2],
+        }
     }
 
-    fn at(&self) -> usize {
+    fn offset(&self) -> usize {
         self.out.len() - self.start
     }
 
-    fn left(&self) -> usize {
-        self.bytes_max.saturating_sub(self.at() + self.glue_bytes)
+    fn bytes_left(&self) -> usize {
+        self.bytes_max.saturating_sub(self.offset() + self.glue_bytes)
     }
 
     /// Returns an upper limit for the number of entries that fit: the smallest record has an IPv4 address.
     fn entries_max(&self) -> usize {
-        self.left() / 16 + 1
+        self.bytes_left() / 16 + 1
     }
 
     /// Writes an entry if all of it fits. Returns the number of its records.
     fn put_entry(&mut self, entry: &'p Entry) -> Option<u16> {
         let record = |record: &Record| owner_bytes(&record.owner) + record.body.len();
-        let at = self.at() + owner_bytes(&entry.record.owner);
-        let tails = entry.target.map_or(self.tails, |target| self.tails_with(target, at));
+        let at = self.offset() + owner_bytes(&entry.record.owner);
+        let tails = entry.target.map_or(self.suffixes, |target| self.suffixes_with(target, at));
         let owner = |owner: &Owner| match (owner, entry.target) {
             (Owner::Target, Some(target)) => target_bytes(tails, target, at, &entry.record.body),
             (owner, _) => owner_bytes(owner),
         };
         let glue: usize = entry.glue.iter().map(|glue| owner(&glue.owner) + glue.body.len()).sum();
         let own: usize = record(&entry.record) + entry.chain.iter().map(record).sum::<usize>();
-        if own + glue > self.left() {
+        if own + glue > self.bytes_left() {
             return None;
         }
         self.put(&entry.record, None);
         entry.chain.iter().for_each(|record| self.put(record, None));
         if !entry.glue.is_empty() {
-            self.placed.push((entry, at));
+            self.pending_glue.push((entry, at));
             self.glue_bytes += glue;
         }
-        self.tails = tails;
+        self.suffixes = tails;
         Some(1 + to_u16(entry.chain.len()))
     }
 
-    /// Writes the addresses of all targets. Only the records in `notes` may follow.
+    /// Writes the addresses of all targets. Only the records in `optional` may follow.
     fn put_glue(&mut self) {
-        for (entry, at) in std::mem::take(&mut self.placed) {
+        for (entry, at) in std::mem::take(&mut self.pending_glue) {
             for glue in &entry.glue {
                 self.put(glue, entry.target.map(|target| (target, at, &*entry.record.body)));
             }
@@ -296,10 +304,10 @@ impl<'p> MessageWriter<'p> {
     }
 
     /// Returns the known suffixes including that of this target, whose record has its body at `at`.
-    fn tails_with(&self, target: Target, at: usize) -> [Option<u16>; 2] {
-        let mut tails = self.tails;
-        let tail = &mut tails[number(target.tail)];
-        *tail = tail.or_else(|| pointer(at + target.at + target.head));
+    fn suffixes_with(&self, target: Target, at: usize) -> [Option<u16>; 2] {
+        let mut tails = self.suffixes;
+        let tail = &mut tails[suffix_index(target.suffix)];
+        *tail = tail.or_else(|| pointer(at + target.at + target.prefix_bytes));
         tails
     }
 
@@ -317,9 +325,9 @@ impl<'p> MessageWriter<'p> {
         if let Some(pointer) = pointer(at + target.at) {
             return self.put_pointer(pointer);
         }
-        match self.tails[number(target.tail)] {
+        match self.suffixes[suffix_index(target.suffix)] {
             Some(tail) => {
-                self.out.extend_from_slice(&body[target.at..target.at + target.head]);
+                self.out.extend_from_slice(&body[target.at..target.at + target.prefix_bytes]);
                 self.put_pointer(tail);
             }
             None => self.out.extend_from_slice(&body[target.at..]),
@@ -361,17 +369,17 @@ fn owner_bytes(owner: &Owner) -> usize {
 }
 
 fn target_bytes(tails: [Option<u16>; 2], target: Target, at: usize, body: &[u8]) -> usize {
-    match (pointer(at + target.at), tails[number(target.tail)]) {
+    match (pointer(at + target.at), tails[suffix_index(target.suffix)]) {
         (Some(_), _) => POINTER_BYTES,
-        (None, Some(_)) => target.head + POINTER_BYTES,
+        (None, Some(_)) => target.prefix_bytes + POINTER_BYTES,
         (None, None) => body.len() - target.at,
     }
 }
 
-fn number(tail: Tail) -> usize {
+fn suffix_index(tail: Suffix) -> usize {
     match tail {
-        Tail::Node => 0,
-        Tail::Address => 1,
+        Suffix::Node => 0,
+        Suffix::Address => 1,
     }
 }
 
@@ -388,7 +396,7 @@ fn to_usize(number: u32) -> usize {
     usize::try_from(number).expect("addresses have 64 bits")
 }
 
-impl Extension {
+impl EdnsOptions {
     fn bytes(&self) -> usize {
         11 + self.subnet.map_or(0, |subnet| 4 + usize::from(subnet.len()))
     }

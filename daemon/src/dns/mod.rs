@@ -10,7 +10,6 @@
 mod answer_store;
 mod cache;
 mod config;
-mod followed;
 mod for_agents;
 pub mod forwarder;
 mod lookup;
@@ -22,6 +21,7 @@ mod resolver;
 mod responder;
 mod shared_answers;
 mod shared_replies;
+mod subscription;
 mod tcp;
 mod udp;
 mod zone;
@@ -33,9 +33,9 @@ mod recording;
 mod tests;
 
 pub use config::{DnsConfig, DnsOverrides, RecordRules, Recursion, TcpLimits, UdpLimits};
-pub use followed::questions;
-pub use for_agents::{AgentDns, AskingHost};
-pub use resolver::{NotShown, Protocol};
+pub use for_agents::{AgentDns, RequestingAgent};
+pub use resolver::{Protocol, StateUnavailable};
+pub use subscription::questions;
 
 use crate::acl::Access;
 use crate::metrics::DnsMetrics;
@@ -54,14 +54,14 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// Queries that arrive during a restart wait in their socket for this time at most. Stub resolvers give up after five seconds.
-const HOLD_MAX: Duration = Duration::from_secs(4);
+const STARTUP_WAIT_MAX: Duration = Duration::from_secs(4);
 /// After a restart, the node tries to catch up with its leader for this time. Then it answers from the state that it has, because some
 /// resolvers give up after a second.
-const CATCH_UP_MAX: Duration = Duration::from_millis(500);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause between two attempts to catch up.
-const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit for unfinished replies when the node stops.
-const DRAIN_MAX: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Open sockets that are not read yet.
 #[derive(Debug, Default)]
@@ -117,7 +117,7 @@ async fn serve(parts: Parts, member: oneshot::Receiver<Consensus>, stop: Cancell
     let mut tasks = JoinSet::new();
     let mut beginning = Box::pin(begin(Rc::clone(&responder), member, was_member));
     // A new member has no state yet, so its clients get an error at once and can ask another server.
-    let hold = if was_member { HOLD_MAX } else { Duration::ZERO };
+    let hold = if was_member { STARTUP_WAIT_MAX } else { Duration::ZERO };
     match stop.run_until_cancelled(timeout(hold, &mut beginning)).await {
         None => return,
         Some(Ok(())) => {}
@@ -139,7 +139,7 @@ async fn serve(parts: Parts, member: oneshot::Receiver<Consensus>, stop: Cancell
         while tasks.join_next().await.is_some() {}
         connections.drained().await;
     };
-    drop(timeout(DRAIN_MAX, drained).await);
+    drop(timeout(DRAIN_TIMEOUT, drained).await);
 }
 
 /// Gives the state to the responder when it is recent enough. An outdated state would report that existing services do not exist,
@@ -148,7 +148,7 @@ async fn begin(responder: Rc<Responder>, member: oneshot::Receiver<Consensus>, w
     // If the sender is dropped, the node is stopping.
     let Ok(consensus) = member.await else { return };
     if was_member {
-        drop(timeout(CATCH_UP_MAX, caught_up(&consensus)).await);
+        drop(timeout(CATCH_UP_TIMEOUT, caught_up(&consensus)).await);
     } else {
         caught_up(&consensus).await;
     }
@@ -157,6 +157,6 @@ async fn begin(responder: Rc<Responder>, member: oneshot::Receiver<Consensus>, w
 
 async fn caught_up(consensus: &Consensus) {
     while consensus.permit(Consistency::Leader).await.is_err() {
-        sleep(CATCH_UP_PAUSE).await;
+        sleep(CATCH_UP_INTERVAL).await;
     }
 }

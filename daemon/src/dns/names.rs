@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 /// After reading the catalog, changes are ignored for this multiple of the time that reading took. So a large catalog that changes
 /// constantly occupies the thread for a tenth of the time at most.
-const REST: u32 = 9;
+const STALE_FACTOR: u32 = 9;
 
 /// Names that were read from the catalog.
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(super) struct CatalogNames {
     parents: HashSet<(Kind, String)>,
     /// The indexes of the state that was read.
     indexes: Option<[Index; 4]>,
-    rests_until: Option<Instant>,
+    reuse_until: Option<Instant>,
     reads_addresses: bool,
 }
 
@@ -49,25 +49,25 @@ impl CatalogNames {
         zone: &Zone,
         address: IpAddr,
     ) -> Result<Option<&Name>, StateError> {
-        self.renew(view, guard, zone)?;
+        self.refresh(view, guard, zone)?;
         Ok(self.by_address.get(&address))
     }
 
     /// Returns whether there is a longer name that ends with a dot and this one. The given name must be in lower case.
-    pub(super) fn has_below(
+    pub(super) fn has_subdomain(
         &mut self,
         view: &View,
         guard: &Guard,
         zone: &Zone,
         (kind, name): (Kind, &str),
     ) -> Result<bool, StateError> {
-        self.renew(view, guard, zone)?;
+        self.refresh(view, guard, zone)?;
         Ok(!self.parents.is_empty() && self.parents.contains(&(kind, name.to_owned())))
     }
 
-    fn renew(&mut self, view: &View, guard: &Guard, zone: &Zone) -> Result<(), StateError> {
+    fn refresh(&mut self, view: &View, guard: &Guard, zone: &Zone) -> Result<(), StateError> {
         let begun = Instant::now();
-        if self.rests_until.is_some_and(|until| begun < until) {
+        if self.reuse_until.is_some_and(|until| begun < until) {
             return Ok(());
         }
         let of = |table| view.catalog_index(table);
@@ -80,7 +80,7 @@ impl CatalogNames {
             }
             self.indexes = Some(indexes);
             let took: Duration = begun.elapsed();
-            self.rests_until = Some(Instant::now() + took * REST);
+            self.reuse_until = Some(Instant::now() + took * STALE_FACTOR);
         }
         Ok(())
     }
@@ -109,7 +109,7 @@ fn by_address(view: &View, guard: &Guard, zone: &Zone) -> Result<HashMap<IpAddr,
         }
     }
     view.each_service(|node, service| {
-        if guard.shows_on(node, &service.value)
+        if guard.shows_service_on(node, &service.value)
             && let Ok(address) = service.value.address.parse()
             && let Some(name) = zone.service_name(service.value.name, domain)
         {

@@ -41,13 +41,13 @@ pub(super) struct Target {
     /// The offset of the name.
     pub(super) at: usize,
     /// The number of bytes before the suffix that all names of this kind have in common.
-    pub(super) head: usize,
-    pub(super) tail: Tail,
+    pub(super) prefix_bytes: usize,
+    pub(super) suffix: Suffix,
 }
 
 /// A common suffix of names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Tail {
+pub(super) enum Suffix {
     /// `node.<datacenter>.<domain>`
     Node,
     /// `addr.<datacenter>.<domain>`
@@ -66,9 +66,9 @@ pub(super) struct Reply {
     pub(super) is_ordered: bool,
     pub(super) authority: Vec<Entry>,
     /// Additional records that are sent only if everything fits.
-    pub(super) notes: Vec<Record>,
+    pub(super) optional: Vec<Record>,
     /// Whether the answer depends only on topics that the question determines, so that it can be cached.
-    pub(super) can_be_kept: bool,
+    pub(super) is_cacheable: bool,
 }
 
 impl Record {
@@ -116,13 +116,13 @@ impl Reply {
             entries: Vec::new(),
             is_ordered: false,
             authority: Vec::new(),
-            notes: Vec::new(),
-            can_be_kept: true,
+            optional: Vec::new(),
+            is_cacheable: true,
         }
     }
 
     /// Returns the reply for a name that this node does not answer for.
-    pub(super) fn of_others(code: ResponseCode) -> Reply {
+    pub(super) fn non_authoritative(code: ResponseCode) -> Reply {
         Reply { is_authoritative: false, ..Reply::of(code) }
     }
 
@@ -133,6 +133,6 @@ impl Reply {
         let entry =
             |entry: &Entry| size_of::<Entry>() + entry.record.body.len() + records(&entry.chain) + records(&entry.glue);
         let entries: usize = self.entries.iter().chain(&self.authority).map(entry).sum();
-        size_of::<Reply>() + entries + records(&self.notes)
+        size_of::<Reply>() + entries + records(&self.optional)
     }
 }

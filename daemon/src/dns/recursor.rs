@@ -66,10 +66,10 @@ struct Question {
 }
 
 /// A reply that needs the answer of a recursor.
-pub(super) struct Unfinished {
+pub(super) struct PendingReply {
     recursor: Rc<Recursor>,
     /// The reply of this host: an error, or an alias.
-    own: Message,
+    local_reply: Message,
     question: Question,
     _permit: ClientSlot<IpAddr>,
 }
@@ -91,7 +91,7 @@ impl Recursor {
 
     /// Returns whether the catalog cannot have this name.
     pub(super) fn is_foreign(&self, query: &Query) -> bool {
-        match self.zone.place(query.name()) {
+        match self.zone.category(query.name()) {
             NameCategory::Ours(_) => false,
             NameCategory::Reverse(address) => address.is_none() || !self.answers_reverse,
             NameCategory::Foreign => true,
@@ -99,14 +99,19 @@ impl Recursor {
     }
 
     /// Returns whether recursors are asked if this host has no answer. Such a query is counted here.
-    pub(super) fn takes_over(&self, query: &Query) -> bool {
+    pub(super) fn handles(&self, query: &Query) -> bool {
         matches!(query.query_class(), DNSClass::IN | DNSClass::ANY)
             && !matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR)
-            && !matches!(self.zone.place(query.name()), NameCategory::Ours(_))
+            && !matches!(self.zone.category(query.name()), NameCategory::Ours(_))
     }
 
     /// Returns the rest of the work for the reply of this host. Returns `None` if `reply` is to be sent now.
-    pub(super) fn unfinished(self: &Rc<Self>, query: &[u8], reply: &mut [u8], client: IpAddr) -> Option<Unfinished> {
+    pub(super) fn pending_reply(
+        self: &Rc<Self>,
+        query: &[u8],
+        reply: &mut [u8],
+        client: IpAddr,
+    ) -> Option<PendingReply> {
         let client = client.to_canonical();
         let is_allowed = self.config.clients.iter().any(|network| network.contains(&client));
         let flags = reply.get_mut(3)?;
@@ -117,15 +122,15 @@ impl Recursor {
         if !is_error && !message::begins_with_alias(reply) {
             return None;
         }
-        let own = Message::from_vec(reply).ok()?;
-        let wanted = if is_error { own.queries.first().cloned() } else { alias_target(&own) };
+        let local_reply = Message::from_vec(reply).ok()?;
+        let wanted = if is_error { local_reply.queries.first().cloned() } else { alias_target(&local_reply) };
         let question = Question {
-            query: wanted.filter(|wanted| self.takes_over(wanted))?,
+            query: wanted.filter(|wanted| self.handles(wanted))?,
             dnssec_ok: Message::from_vec(query).ok()?.edns.is_some_and(|edns| edns.flags().dnssec_ok),
-            checking_disabled: own.metadata.checking_disabled,
+            checking_disabled: local_reply.metadata.checking_disabled,
         };
         if is_allowed && let Some(permit) = self.permits.try_acquire(client_prefix(client)) {
-            return Some(Unfinished { recursor: Rc::clone(self), own, question, _permit: permit });
+            return Some(PendingReply { recursor: Rc::clone(self), local_reply, question, _permit: permit });
         }
         if is_error && is_allowed {
             reply[3] = (reply[3] & 0xf0) | ResponseCode::ServFail.low();
@@ -171,11 +176,11 @@ fn alias_target(reply: &Message) -> Option<Query> {
     is_wanted.then(|| Query::query(target.0.clone(), kind))
 }
 
-impl Unfinished {
+impl PendingReply {
     /// Returns the complete reply. The query counts towards the limits until this value is dropped.
     pub(super) async fn finish(&self, is_tcp: bool) -> Option<Vec<u8>> {
         let answer = async { self.recursor.lookup(&self.question)?.wait().await.clone() };
-        let mut reply = self.own.clone();
+        let mut reply = self.local_reply.clone();
         if reply.metadata.response_code == ResponseCode::NoError {
             let answer = timeout(ALIAS_TIMEOUT, answer).await.ok().flatten();
             reply.answers.extend(answer.into_iter().flat_map(|answer| answer.answers));

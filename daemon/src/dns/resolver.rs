@@ -42,7 +42,7 @@ pub enum Protocol {
 
 /// The reason why the state is not used.
 #[derive(Debug, thiserror::Error)]
-pub enum NotShown {
+pub enum StateUnavailable {
     #[error(transparent)]
     Refused(#[from] ReadError),
     #[error("the last contact to a leader was longer ago than dns.max_stale allows")]
@@ -61,10 +61,10 @@ impl Resolver {
     }
 
     /// Returns the permit to answer queries from the state of this node.
-    pub(super) async fn permit(&self, consensus: &Consensus) -> Result<ReadPermit, NotShown> {
+    pub(super) async fn permit(&self, consensus: &Consensus) -> Result<ReadPermit, StateUnavailable> {
         match consensus.permit(Consistency::Stale).await {
-            Ok(_) if self.is_too_old(consensus) => Err(NotShown::Stale),
-            permit => permit.map_err(NotShown::from),
+            Ok(_) if self.is_too_old(consensus) => Err(StateUnavailable::Stale),
+            permit => permit.map_err(StateUnavailable::from),
         }
     }
 
@@ -83,13 +83,13 @@ impl Resolver {
     ) -> Result<Option<(Vec<u8>, Index)>, ReadError> {
         let request = match message::read(query) {
             Ok(request) => request,
-            Err(Unanswerable::Silent) => return Ok(None),
+            Err(Unanswerable::Ignored) => return Ok(None),
             Err(Unanswerable::Refused(_, reply)) => return Ok(Some((reply, Index::ZERO))),
         };
         let reply = self.reply(&request.question, host, view)?;
         let mut out = Vec::new();
         message::write(&mut out, &request, &reply, &mut order(&reply), self.transport(protocol), &mut rand::rng());
-        let state = match self.selection(&request.question).filter(|_| reply.can_be_kept) {
+        let state = match self.selection(&request.question).filter(|_| reply.is_cacheable) {
             Some(selection) => view.service_index(&selection.service),
             None => view.applied(),
         };
@@ -105,8 +105,8 @@ impl Resolver {
     }
 
     /// Returns the category of the queried name. Addresses belong to others if this node answers no reverse lookups.
-    pub(super) fn place(&self, question: &Query) -> Option<NameCategory<'_>> {
-        let place = self.zone.as_ref()?.place(question.name());
+    pub(super) fn category(&self, question: &Query) -> Option<NameCategory<'_>> {
+        let place = self.zone.as_ref()?.category(question.name());
         let is_reverse = matches!(place, NameCategory::Reverse(_));
         Some(if is_reverse && !self.config.answers_reverse { NameCategory::Foreign } else { place })
     }
@@ -118,7 +118,7 @@ impl Resolver {
 
     /// Returns the instances that a question is about, if it is about one service.
     pub(super) fn selection(&self, question: &Query) -> Option<Selection> {
-        let NameCategory::Ours(domain) = self.place(question)? else { return None };
+        let NameCategory::Ours(domain) = self.category(question)? else { return None };
         let Subject::Service { name, tag } = self.zone.as_ref()?.subject(question.name(), domain) else { return None };
         let is_of_zone = matches!(question.query_type(), RecordType::SOA | RecordType::NS);
         (!is_of_zone && !name.is_empty()).then_some(Selection { service: name, tag })
@@ -135,17 +135,17 @@ impl Resolver {
 
     /// Computes the reply for a client on this host.
     pub(super) fn reply(&self, question: &Query, host: &str, view: &View) -> Result<Reply, ReadError> {
-        let (Some(zone), Some(place)) = (&self.zone, self.place(question)) else {
-            return Ok(Reply::of_others(ResponseCode::ServFail));
+        let (Some(zone), Some(place)) = (&self.zone, self.category(question)) else {
+            return Ok(Reply::non_authoritative(ResponseCode::ServFail));
         };
         let failed = |source| ReadError::State { source };
         let guard = self.guard(view)?;
         match place {
-            NameCategory::Foreign => Ok(Reply::of_others(ResponseCode::Refused)),
+            NameCategory::Foreign => Ok(Reply::non_authoritative(ResponseCode::Refused)),
             NameCategory::Reverse(address) => {
                 let mut names = lock(&self.names);
                 let name = address.map(|address| names.of_address(view, &guard, zone, address)).transpose();
-                Ok(pointer(name.map_err(failed)?.flatten()))
+                Ok(ptr_reply(name.map_err(failed)?.flatten()))
             }
             NameCategory::Ours(_) => {
                 let lookup = Lookup {
@@ -166,13 +166,13 @@ impl Resolver {
 
 /// Returns the reply to a reverse lookup. If the address is not in the catalog, the reply is an error, so that resolvers ask
 /// another server.
-pub(super) fn pointer(name: Option<&Name>) -> Reply {
+pub(super) fn ptr_reply(name: Option<&Name>) -> Reply {
     let reply = match name.and_then(|name| Record::new(Owner::Question, 0, RData::PTR(PTR(name.clone())))) {
         Some(record) => Reply { entries: vec![Entry::alone(record)], ..Reply::of(ResponseCode::NoError) },
-        None => Reply { offers_recursion: true, ..Reply::of_others(ResponseCode::ServFail) },
+        None => Reply { offers_recursion: true, ..Reply::non_authoritative(ResponseCode::ServFail) },
     };
     // Any host or service may get the address.
-    Reply { can_be_kept: false, ..reply }
+    Reply { is_cacheable: false, ..reply }
 }
 
 /// Returns the seconds since 1970. As in Consul, they are the serial number of the zone.

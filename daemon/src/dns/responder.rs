@@ -1,10 +1,10 @@
 //! Computes the bytes of a reply from the bytes of a query.
 
-use super::cache::{AnswerCache, Found, Made, order};
+use super::cache::{AnswerCache, AnswerOrigin, CacheHit, order};
 use super::config::DnsConfig;
 use super::message::{self, Request, Transport, Unanswerable};
 use super::records::Reply;
-use super::recursor::{Recursor, Unfinished};
+use super::recursor::{PendingReply, Recursor};
 use super::resolver::{Protocol, Resolver};
 use super::zone::NameCategory;
 use crate::acl::Access;
@@ -28,13 +28,13 @@ pub(super) struct Responder {
     /// Set when the state may be used.
     consensus: OnceCell<Consensus>,
     pub(super) admission: Admission,
-    memory: RefCell<Memory>,
+    memory: RefCell<ResponderState>,
     /// Whether the last queries were answered from the state.
     is_serving: Cell<bool>,
 }
 
-struct Memory {
-    kept: AnswerCache,
+struct ResponderState {
+    cache: AnswerCache,
     random: SmallRng,
 }
 
@@ -75,7 +75,7 @@ impl Admission {
     pub(super) fn admit(&self, query: &[u8], client: Client, out: &mut Vec<u8>) -> Option<Request> {
         let request = match message::read(query) {
             Ok(request) => request,
-            Err(Unanswerable::Silent) => return None,
+            Err(Unanswerable::Ignored) => return None,
             Err(Unanswerable::Refused(_, reply)) => {
                 self.metrics.count("other", DnsResult::Invalid);
                 out.extend_from_slice(&reply);
@@ -86,7 +86,7 @@ impl Admission {
             && !self.may_send(address)
         {
             self.count(&request, DnsResult::Limited);
-            message::write_ask_again(out, &request);
+            message::write_truncated(out, &request);
             return None;
         }
         let is_on_standby = !standby::admits_query(query);
@@ -98,7 +98,7 @@ impl Admission {
         // Decided here, so that an agent needs no server for these names.
         if is_on_standby || self.recursor.as_ref().is_some_and(|recursor| recursor.is_foreign(&request.question)) {
             self.count(&request, DnsResult::Refused);
-            let reply = Reply::of_others(ResponseCode::Refused);
+            let reply = Reply::non_authoritative(ResponseCode::Refused);
             message::write(out, &request, &reply, &mut [], Transport::Tcp, &mut rand::rng());
             return None;
         }
@@ -106,8 +106,8 @@ impl Admission {
     }
 
     /// Returns the rest of the work if this reply needs a recursor. Every reply passes here before it is sent.
-    pub(super) fn unfinished(&self, query: &[u8], reply: &mut [u8], client: IpAddr) -> Option<Unfinished> {
-        self.recursor.as_ref().filter(|_| standby::admits_query(query))?.unfinished(query, reply, client)
+    pub(super) fn pending_reply(&self, query: &[u8], reply: &mut [u8], client: IpAddr) -> Option<PendingReply> {
+        self.recursor.as_ref().filter(|_| standby::admits_query(query))?.pending_reply(query, reply, client)
     }
 
     /// Returns whether the network of this address may receive another complete reply. The limit protects victims: an attacker can
@@ -119,7 +119,7 @@ impl Admission {
 
     pub(super) fn count(&self, request: &Request, result: DnsResult) {
         let is_taken_over = matches!(result, DnsResult::Refused | DnsResult::Failed)
-            && self.recursor.as_ref().is_some_and(|recursor| recursor.takes_over(&request.question));
+            && self.recursor.as_ref().is_some_and(|recursor| recursor.handles(&request.question));
         if !is_taken_over {
             self.metrics.count(message::type_label(request.question.query_type()), result);
         }
@@ -129,7 +129,7 @@ impl Admission {
 impl Responder {
     pub(super) fn new(config: DnsConfig, access: Access, metrics: DnsMetrics) -> Responder {
         let admission = Admission::new(&config, metrics);
-        let memory = Memory { kept: AnswerCache::default(), random: SmallRng::from_rng(&mut rand::rng()) };
+        let memory = ResponderState { cache: AnswerCache::default(), random: SmallRng::from_rng(&mut rand::rng()) };
         Responder {
             resolver: Resolver::new(config, access),
             consensus: OnceCell::new(),
@@ -167,9 +167,9 @@ impl Responder {
     }
 
     fn answer(&self, request: &Request, client: Client, permit: Option<&ReadPermit>, out: &mut Vec<u8>) -> DnsResult {
-        let Memory { kept, random } = &mut *self.memory.borrow_mut();
+        let ResponderState { cache, random } = &mut *self.memory.borrow_mut();
         let transport = self.resolver.transport(client.protocol());
-        let mut write = |found: Found<'_>| {
+        let mut write = |found: CacheHit<'_>| {
             if message::write(out, request, found.reply, found.order, transport, random) {
                 self.admission.metrics.truncated.inc();
             }
@@ -177,27 +177,27 @@ impl Responder {
         };
         // The permit also covers cached answers, because computing them again would give the same result.
         if permit.is_some()
-            && let Some(found) = kept.find(&request.question)
+            && let Some(found) = cache.find(&request.question)
         {
             return write(found);
         }
         match self.reply(&request.question, permit) {
-            Some((reply, Some(made))) if reply.can_be_kept && !reply.entries.is_empty() => {
-                write(kept.keep(request.question.clone(), reply, made))
+            Some((reply, Some(made))) if reply.is_cacheable && !reply.entries.is_empty() => {
+                write(cache.insert(request.question.clone(), reply, made))
             }
-            Some((reply, _)) => write(Found { order: &mut order(&reply), reply: &reply }),
+            Some((reply, _)) => write(CacheHit { order: &mut order(&reply), reply: &reply }),
             None => {
-                let reply = Reply::of_others(ResponseCode::ServFail);
-                write(Found { reply: &reply, order: &mut [] })
+                let reply = Reply::non_authoritative(ResponseCode::ServFail);
+                write(CacheHit { reply: &reply, order: &mut [] })
             }
         }
     }
 
     /// Computes a reply. Returns `None` if the state may not be used.
-    fn reply(&self, question: &Query, permit: Option<&ReadPermit>) -> Option<(Reply, Option<Made>)> {
-        let place = self.resolver.place(question)?;
+    fn reply(&self, question: &Query, permit: Option<&ReadPermit>) -> Option<(Reply, Option<AnswerOrigin>)> {
+        let place = self.resolver.category(question)?;
         if place == NameCategory::Foreign {
-            return Some((Reply::of_others(ResponseCode::Refused), None));
+            return Some((Reply::non_authoritative(ResponseCode::Refused), None));
         }
         let (consensus, permit) = (self.consensus.get()?, permit?);
         let begun = Instant::now();
@@ -209,7 +209,7 @@ impl Responder {
             let view = consensus.view(permit)?;
             let read_at = view.applied().map_err(|source| ReadError::State { source })?;
             let reply = self.resolver.reply(question, &self.resolver.config.node, &view)?;
-            Ok::<_, ReadError>((reply, watch.map(|watch| Made { watch, read_at, begun })))
+            Ok::<_, ReadError>((reply, watch.map(|watch| AnswerOrigin { watch, read_at, begun })))
         };
         match read() {
             Ok(read) => Some(read),

@@ -4,8 +4,8 @@
 //! service is read once after a change, for a digest of the instances with each tag. An answer is only computed again if its digest differs.
 
 use super::config::DnsOverrides;
-use super::followed::encode_reply;
 use super::resolver::{Resolver, Selection};
+use super::subscription::encode_reply;
 use crate::acl::Guard;
 use crate::raft::ReadError;
 use bytes::Bytes;
@@ -23,7 +23,7 @@ const ANSWER_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Default)]
 pub(super) struct SharedAnswers {
-    services: HashMap<String, Scan>,
+    services: HashMap<String, ServiceDigests>,
     /// Each answer with the digest of its instances.
     answers: HashMap<DnsOverrides, HashMap<Query, (u64, Content)>>,
     bytes: usize,
@@ -33,7 +33,7 @@ pub(super) struct SharedAnswers {
 }
 
 /// The digests of a service.
-struct Scan {
+struct ServiceDigests {
     /// The indexes of the last changes of the service and of the permissions.
     indexes: [Index; 2],
     read_at: Index,
@@ -85,17 +85,17 @@ impl SharedAnswers {
         if let Some(scan) = self.services.get_mut(&selection.service).filter(|scan| scan.indexes == indexes) {
             scan.read_at = applied;
         }
-        if let Some(known) = self.known(resolver, question, &selection).filter(|known| known.read_at >= not_before) {
+        if let Some(known) = self.cached(resolver, question, &selection).filter(|known| known.read_at >= not_before) {
             return Ok(known);
         }
         // The digest and the answer have to come from the same state.
         if self.services.get(&selection.service).is_none_or(|scan| scan.indexes != indexes) {
-            let empty = Scan { indexes, read_at: applied, all: 0, by_tag: HashMap::new() };
-            let scan = empty.with(&selection.service, view, &guard).map_err(failed)?;
+            let empty = ServiceDigests { indexes, read_at: applied, all: 0, by_tag: HashMap::new() };
+            let scan = empty.add_instances(&selection.service, view, &guard).map_err(failed)?;
             self.bytes += scan.bytes();
             self.bytes -= self.services.insert(selection.service.clone(), scan).map_or(0, |before| before.bytes());
         }
-        if let Some(known) = self.known(resolver, question, &selection) {
+        if let Some(known) = self.cached(resolver, question, &selection) {
             return Ok(known);
         }
         let content = content(resolver, question, view)?;
@@ -111,7 +111,7 @@ impl SharedAnswers {
     }
 
     /// Returns the answer that belongs to the last digests of the service.
-    fn known(&self, resolver: &Resolver, question: &Query, selection: &Selection) -> Option<Answer> {
+    fn cached(&self, resolver: &Resolver, question: &Query, selection: &Selection) -> Option<Answer> {
         let scan = self.services.get(&selection.service)?;
         let (digest, content) = self.answers.get(&resolver.config.overrides)?.get(question)?;
         let answer = || Answer { content: content.clone(), state: scan.indexes[0], read_at: scan.read_at };
@@ -119,9 +119,9 @@ impl SharedAnswers {
     }
 }
 
-impl Scan {
+impl ServiceDigests {
     /// Adds everything of the instances of a service on which answers depend.
-    fn with(mut self, service: &str, view: &View, guard: &Guard) -> Result<Scan, StateError> {
+    fn add_instances(mut self, service: &str, view: &View, guard: &Guard) -> Result<ServiceDigests, StateError> {
         for instance in view.instances(service)?.iter().filter(|instance| guard.shows_instance(instance)) {
             let (node, service) = (&instance.node, &instance.service);
             let mut checks = view.checks_of_instance(node.value.name, "")?;
@@ -164,7 +164,7 @@ fn content(resolver: &Resolver, question: &Query, view: &View) -> Result<Content
     let reply = resolver.reply(question, "", view)?;
     Ok(if reply.bytes() > ANSWER_BYTES_MAX {
         Content::TooLong
-    } else if reply.can_be_kept {
+    } else if reply.is_cacheable {
         let reply = Bytes::from(encode_reply(&reply));
         Content::Encoded { hash: hash(&reply), reply }
     } else {

@@ -16,7 +16,7 @@ struct Key {
     /// The query without its id.
     query: Vec<u8>,
     is_tcp: bool,
-    rights: u64,
+    acl_version: u64,
 }
 
 /// The requests for which clients wait.
@@ -30,11 +30,11 @@ impl SharedReplies {
         &self,
         query: &[u8],
         is_tcp: bool,
-        rights: u64,
+        acl_version: u64,
         forward: impl Future<Output = Option<Vec<u8>>>,
     ) -> Option<Vec<u8>> {
         let (id, query) = query.split_at_checked(ID_BYTES)?;
-        let shared = self.join(Key { query: query.to_vec(), is_tcp, rights });
+        let shared = self.join(Key { query: query.to_vec(), is_tcp, acl_version });
         let mut reply = shared.get_or_init(|| forward).await.clone()?;
         reply.get_mut(..ID_BYTES)?.copy_from_slice(id);
         Some(reply)
@@ -62,14 +62,14 @@ mod tests {
     async fn only_equal_queries_at_the_same_time_share_a_reply() {
         let replies = SharedReplies::default();
         let sent = Cell::new(b'0');
-        let ask = async |query: &[u8], is_tcp, rights| {
+        let ask = async |query: &[u8], is_tcp, acl_version| {
             let forward = async {
                 sent.set(sent.get() + 1);
                 let reply = [query, &[sent.get()]].concat();
                 yield_now().await;
                 Some(reply)
             };
-            String::from_utf8(replies.reply(query, is_tcp, rights, forward).await.unwrap()).unwrap()
+            String::from_utf8(replies.reply(query, is_tcp, acl_version, forward).await.unwrap()).unwrap()
         };
         let at_once = tokio::join!(
             biased;

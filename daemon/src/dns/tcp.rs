@@ -22,15 +22,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// A connection is closed after this time without a query, or if its client reads no replies for this time.
-const IDLE_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a query. Valid queries with all usual options are smaller.
 const QUERY_BYTES_MAX: usize = 4_096;
 const LENGTH_BYTES: usize = 2;
 /// Pause before the next attempt to accept, if the process has no file descriptor left.
-const PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Answers the queries of connections.
-pub(super) trait Answers: 'static {
+pub(super) trait QueryHandler: 'static {
     fn admission(&self) -> &Admission;
 
     fn metrics(&self) -> &DnsMetrics {
@@ -41,7 +41,7 @@ pub(super) trait Answers: 'static {
     async fn answer(&self, query: &[u8], reply: &mut Vec<u8>) -> bool;
 }
 
-impl Answers for Responder {
+impl QueryHandler for Responder {
     fn admission(&self) -> &Admission {
         &self.admission
     }
@@ -54,15 +54,15 @@ impl Answers for Responder {
 
 /// The open connections.
 pub(super) struct Connections {
-    places: Arc<ClientSlots<IpAddr>>,
+    slots: Arc<ClientSlots<IpAddr>>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
 
 impl Connections {
     pub(super) fn new(limits: TcpLimits, stop: CancellationToken) -> Rc<Connections> {
-        let places = ClientSlots::new(limits.connections_max, limits.connections_per_client_max);
-        Rc::new(Connections { places, stop, tasks: TaskTracker::new() })
+        let slots = ClientSlots::new(limits.connections_max, limits.connections_per_client_max);
+        Rc::new(Connections { slots, stop, tasks: TaskTracker::new() })
     }
 
     /// Waits until all pending replies have been sent. Called after the interface was stopped.
@@ -73,7 +73,11 @@ impl Connections {
 }
 
 /// Accepts connections until the interface stops.
-pub(super) async fn serve<A: Answers>(listener: std::net::TcpListener, responder: Rc<A>, connections: Rc<Connections>) {
+pub(super) async fn serve<A: QueryHandler>(
+    listener: std::net::TcpListener,
+    responder: Rc<A>,
+    connections: Rc<Connections>,
+) {
     let address = listener.local_addr();
     let listener = match listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener)) {
         Ok(listener) => listener,
@@ -86,13 +90,13 @@ pub(super) async fn serve<A: Answers>(listener: std::net::TcpListener, responder
                 responder.metrics().refused_connections.inc();
                 tracing::debug!(%client, "too many DNS connections for the limit of open files");
             }
-            Ok((stream, client)) => match connections.places.try_acquire(client_prefix(client.ip().to_canonical())) {
+            Ok((stream, client)) => match connections.slots.try_acquire(client_prefix(client.ip().to_canonical())) {
                 Some(place) => {
                     let responder = Rc::clone(&responder);
                     let stop = stop.clone();
                     connections.tasks.spawn_local(async move {
                         responder.metrics().connections.inc();
-                        if let Err(error) = converse(stream, client.ip(), &*responder, &stop).await {
+                        if let Err(error) = serve_connection(stream, client.ip(), &*responder, &stop).await {
                             tracing::debug!(%client, %error, "a DNS connection was closed");
                         }
                         responder.metrics().connections.dec();
@@ -106,17 +110,17 @@ pub(super) async fn serve<A: Answers>(listener: std::net::TcpListener, responder
             },
             Err(error) => {
                 tracing::warn!(%error, "cannot accept DNS connections; the node tries again");
-                sleep(PAUSE).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
 /// Answers the queries of a connection, one after the other. Only replies that wait for a recursor are overtaken (RFC 7766).
-async fn converse(
+async fn serve_connection(
     mut stream: TcpStream,
     client: IpAddr,
-    responder: &impl Answers,
+    responder: &impl QueryHandler,
     stop: &CancellationToken,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
@@ -125,7 +129,7 @@ async fn converse(
     let mut waiting = FuturesUnordered::new();
     loop {
         let next = {
-            let mut next = pin!(stop.run_until_cancelled(timeout(IDLE_MAX, read(&mut reader, &mut query))));
+            let mut next = pin!(stop.run_until_cancelled(timeout(IDLE_TIMEOUT, read(&mut reader, &mut query))));
             loop {
                 tokio::select! {
                     next = &mut next => break next,
@@ -139,7 +143,7 @@ async fn converse(
         if !next? || !responder.answer(&query, &mut reply).await {
             break;
         }
-        match responder.admission().unfinished(&query, &mut reply, client) {
+        match responder.admission().pending_reply(&query, &mut reply, client) {
             Some(unfinished) => waiting.push(async move { unfinished.finish(true).await }),
             None => write(&mut writer, Some(reply)).await?,
         }
@@ -152,7 +156,7 @@ async fn converse(
 
 async fn write(stream: &mut WriteHalf<'_>, reply: Option<Vec<u8>>) -> io::Result<()> {
     let reply = reply.ok_or_else(|| io::Error::other("the answer of a recursor cannot be encoded"))?;
-    timeout(IDLE_MAX, stream.write_all(&with_length(&reply))).await?
+    timeout(IDLE_TIMEOUT, stream.write_all(&with_length(&reply))).await?
 }
 
 /// Reads a message. Returns false if the client has closed the connection instead.

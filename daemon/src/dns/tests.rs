@@ -2,7 +2,6 @@
 
 use super::cache::order;
 use super::config::{DnsConfig, DnsOverrides, RecordRules, TcpLimits, UdpLimits};
-use super::followed::encode_reply;
 use super::lookup::Lookup;
 use super::message::{self, Transport, Unanswerable};
 use super::names::CatalogNames;
@@ -10,6 +9,7 @@ use super::recording::{Over, differences, line, many, query, registrations};
 use super::records::Reply;
 use super::resolver::{Protocol, Resolver};
 use super::shared_answers::{Content, SharedAnswers};
+use super::subscription::encode_reply;
 use super::zone::{NameCategory, Zone};
 use crate::acl::{Access, Caller, Principal};
 use crate::clock::Clock;
@@ -130,11 +130,11 @@ impl Server {
         let access = Access::new("dc1", Clock::start());
         let guard = access.guard(Caller::of(Principal::Dns), &view).unwrap();
         let names = Mutex::new(CatalogNames::new(true));
-        let reply = match self.zone.place(name) {
+        let reply = match self.zone.category(name) {
             NameCategory::Reverse(address) => {
                 let mut names = names.lock().unwrap();
                 let found = address.and_then(|address| names.of_address(&view, &guard, &self.zone, address).unwrap());
-                super::resolver::pointer(found)
+                super::resolver::ptr_reply(found)
             }
             NameCategory::Ours(_) | NameCategory::Foreign => {
                 let (zone, rules, access, names) = (&self.zone, &self.rules, &access, &names);
@@ -226,7 +226,7 @@ fn a_name_exists_if_another_one_below_it_does() {
 }
 
 #[test]
-fn a_prepared_query_has_its_own_time_and_order() {
+fn a_prepared_query_has_its_own_ttl_and_order() {
     let server = Server::new(many("m", 8));
     server.prepare("near", r#"{"Service":{"Service":"m","Near":"m05"},"DNS":{"TTL":"7s"}}"#);
     for _ in 0..20 {
@@ -272,7 +272,7 @@ fn names_are_visible_if_clients_without_a_token_may_read_them() {
 }
 
 #[test]
-fn records_have_the_configured_times() {
+fn records_have_the_configured_ttls() {
     let mut server = Server::new(registrations());
     server.rules = RecordRules { node_ttl: 11, service_ttl: 12, soa_minimum: 13, only_passing: false };
     assert_eq!(server.answers("dn4.node.consul", "AAAA"), ["dn4.node.consul. 11 AAAA 2001:db8::4"]);
@@ -319,7 +319,7 @@ fn an_instance_is_found_at_its_tagged_address_and_at_a_mapped_one() {
 }
 
 #[test]
-fn an_alias_for_a_name_of_the_catalog_comes_with_its_addresses_and_a_circle_ends() {
+fn an_alias_includes_its_addresses_and_alias_loops_end() {
     let service = |node: &str, name: &str, address: &str| json!({ "Node": node, "Address": "10.0.0.9", "Service": { "ID": name, "Service": name, "Address": address, "Port": 5 } });
     let server = Server::new([
         service("n1", "db", "n2.node.consul"),
@@ -418,10 +418,10 @@ fn invalid_queries_get_an_error_or_no_reply() {
             assert_eq!((&reply[..2], reply[2] & 0x80), (&good[..2], 0x80));
             Some(code)
         }
-        Ok(()) | Err(Unanswerable::Silent) => None,
+        Ok(()) | Err(Unanswerable::Ignored) => None,
     };
-    assert_eq!(message::read(&good[..11]).map(drop), Err(Unanswerable::Silent));
-    assert_eq!(changed(2, 0x81), Err(Unanswerable::Silent), "a reply is not answered");
+    assert_eq!(message::read(&good[..11]).map(drop), Err(Unanswerable::Ignored));
+    assert_eq!(changed(2, 0x81), Err(Unanswerable::Ignored), "a reply is not answered");
     assert_eq!(code(changed(2, 0x28)), Some(ResponseCode::NotImp), "an update");
     assert_eq!(code(changed(5, 2)), Some(ResponseCode::FormErr), "two questions");
     assert_eq!(code(changed(good.len() - 1, 3)), Some(ResponseCode::Refused), "another class");
@@ -436,7 +436,7 @@ fn invalid_queries_get_an_error_or_no_reply() {
 }
 
 #[test]
-fn no_bytes_stop_the_server() {
+fn arbitrary_bytes_cause_no_panic() {
     let server = Server::new(registrations());
     let names = [("dweb.service.consul", "SRV"), ("dn1.node.consul", "ANY"), ("1.0.5.10.in-addr.arpa", "PTR")];
     let samples: Vec<Vec<u8>> = names.iter().map(|(name, kind)| query(name, kind, Some(1_232))).collect();
@@ -466,7 +466,7 @@ fn a_resolver_answers_one_query_from_the_given_state() {
         ("1.5.0.10.in-addr.arpa", "PTR", false),
     ] {
         let question = message::read(&query(name, kind, None)).unwrap().question;
-        assert_eq!(resolver.reply(&question, "n1", &view).unwrap().can_be_kept, expected, "{name}");
+        assert_eq!(resolver.reply(&question, "n1", &view).unwrap().is_cacheable, expected, "{name}");
     }
 }
 
@@ -525,7 +525,7 @@ fn a_followed_answer_is_computed_once_and_only_if_its_instances_have_changed() {
 fn a_shared_answer_is_the_one_that_its_host_would_get_alone() {
     let server = Server::new([]);
     let only_passing = DnsOverrides { only_passing: Some(true), service_ttl: Some(5), ..DnsOverrides::default() };
-    let configs = [config(), config().with(&DnsOverrides::decode(&only_passing.encode()).unwrap())];
+    let configs = [config(), config().with_overrides(&DnsOverrides::decode(&only_passing.encode()).unwrap())];
     let resolvers = configs.map(|config| Resolver::new(config, Access::new("dc1", Clock::start())));
     let mut shared = SharedAnswers::default();
     let random = &mut SmallRng::seed_from_u64(1);

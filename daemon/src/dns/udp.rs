@@ -21,10 +21,10 @@ pub(super) const QUERY_BYTES_MAX: usize = 4_096;
 /// Maximum number of queries that are answered before other tasks of the thread run.
 const BATCH: usize = 64;
 /// Pause after an error of the socket.
-pub(super) const PAUSE: Duration = Duration::from_millis(50);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A received query.
-pub(super) struct Arrived {
+pub(super) struct Datagram {
     pub(super) bytes: usize,
     from: SockaddrStorage,
     pub(super) client: IpAddr,
@@ -43,7 +43,7 @@ pub(super) async fn serve(socket: std::net::UdpSocket, responder: Rc<Responder>,
 
 async fn serve_socket(socket: std::net::UdpSocket, responder: &Responder, stop: &CancellationToken) -> io::Result<()> {
     socket.set_nonblocking(true)?;
-    let is_wildcard = tell_destination(&socket)?;
+    let is_wildcard = enable_pktinfo(&socket)?;
     let socket = Rc::new(UdpSocket::from_std(socket)?);
     let replies = Replies { socket: Rc::clone(&socket), tasks: TaskTracker::new() };
     let (mut query, mut reply) = (vec![0; QUERY_BYTES_MAX], Vec::new());
@@ -58,7 +58,7 @@ async fn serve_socket(socket: std::net::UdpSocket, responder: &Responder, stop: 
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => {
                     tracing::warn!(%error, "cannot receive DNS queries");
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                     break;
                 }
             };
@@ -84,8 +84,8 @@ pub(super) struct Replies {
 
 impl Replies {
     /// Sends a reply, if there is one. Does not wait for recursors.
-    pub(super) async fn send(&self, admission: &Admission, query: &[u8], reply: &mut [u8], arrived: Arrived) {
-        let Some(unfinished) = admission.unfinished(query, reply, arrived.client) else {
+    pub(super) async fn send(&self, admission: &Admission, query: &[u8], reply: &mut [u8], arrived: Datagram) {
+        let Some(unfinished) = admission.pending_reply(query, reply, arrived.client) else {
             return self.send_now(reply, &arrived).await;
         };
         let replies = self.clone();
@@ -96,7 +96,7 @@ impl Replies {
         });
     }
 
-    async fn send_now(&self, reply: &[u8], arrived: &Arrived) {
+    async fn send_now(&self, reply: &[u8], arrived: &Datagram) {
         if !reply.is_empty()
             && let Err(error) = self.socket.async_io(Interest::WRITABLE, || send(&self.socket, reply, arrived)).await
         {
@@ -108,7 +108,7 @@ impl Replies {
 
 /// Enables the destination address of received queries, if the socket listens on all addresses of the host. Its replies must come
 /// from the queried address, because clients ignore others. Returns whether this is such a socket.
-pub(super) fn tell_destination(socket: &std::net::UdpSocket) -> io::Result<bool> {
+pub(super) fn enable_pktinfo(socket: &std::net::UdpSocket) -> io::Result<bool> {
     match socket.local_addr()? {
         address if !address.ip().is_unspecified() => return Ok(false),
         SocketAddr::V4(_) => setsockopt(socket, sockopt::Ipv4PacketInfo, &true)?,
@@ -118,7 +118,7 @@ pub(super) fn tell_destination(socket: &std::net::UdpSocket) -> io::Result<bool>
 }
 
 /// Receives a query. Returns `None` if it has no address to reply to.
-pub(super) fn receive(socket: &UdpSocket, query: &mut [u8], is_wildcard: bool) -> io::Result<Option<Arrived>> {
+pub(super) fn receive(socket: &UdpSocket, query: &mut [u8], is_wildcard: bool) -> io::Result<Option<Datagram>> {
     let mut control = if is_wildcard { nix::cmsg_space!(in6_pktinfo) } else { Vec::new() };
     let mut slices = [IoSliceMut::new(query)];
     let control = is_wildcard.then_some(&mut control);
@@ -129,7 +129,7 @@ pub(super) fn receive(socket: &UdpSocket, query: &mut [u8], is_wildcard: bool) -
     let message = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut slices, control, MsgFlags::MSG_DONTWAIT)?;
     let Some((from, client)) = message.address.and_then(|from| Some((from, ip_of(&from)?))) else { return Ok(None) };
     let to = if is_wildcard { message.cmsgs()?.find_map(|message| destination(&message)) } else { None };
-    Ok(Some(Arrived { bytes: message.bytes, from, client, to }))
+    Ok(Some(Datagram { bytes: message.bytes, from, client, to }))
 }
 
 fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
@@ -148,7 +148,7 @@ fn destination(message: &ControlMessageOwned) -> Option<IpAddr> {
 }
 
 /// Sends a reply from the address that was queried.
-fn send(socket: &UdpSocket, reply: &[u8], arrived: &Arrived) -> io::Result<()> {
+fn send(socket: &UdpSocket, reply: &[u8], arrived: &Datagram) -> io::Result<()> {
     let (socket, slices, flags) = (socket.as_raw_fd(), [IoSlice::new(reply)], MsgFlags::MSG_DONTWAIT);
     let sent = match arrived.to {
         None => sendmsg(socket, &slices, &[], flags, Some(&arrived.from)),

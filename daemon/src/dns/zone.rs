@@ -59,7 +59,7 @@ impl Zone {
         Some(Zone { domains, main_domain, datacenter: datacenter.to_owned() })
     }
 
-    pub(super) fn place(&self, name: &Name) -> NameCategory<'_> {
+    pub(super) fn category(&self, name: &Name) -> NameCategory<'_> {
         if let Some(domain) = self.domains.iter().find(|domain| domain.zone_of(name)) {
             return NameCategory::Ours(domain);
         }
@@ -80,11 +80,11 @@ impl Zone {
         labels.truncate(labels.len() - usize::from(domain.num_labels()));
         let is_short = |label: &str| label.starts_with('_');
         let Some(at) = labels.iter().rposition(|label| KINDS.contains(&label.as_str()) || is_short(label)) else {
-            return if self.is_above(&labels) { Subject::Parent } else { Subject::Nothing };
+            return if self.is_valid_suffix(&labels) { Subject::Parent } else { Subject::Nothing };
         };
         let parts = &labels[..at];
         match labels[at].as_str() {
-            _ if !self.is_here(&labels[at + 1..]) => Subject::Nothing,
+            _ if !self.is_own_datacenter(&labels[at + 1..]) => Subject::Nothing,
             "service" | "node" | "addr" | "query" if parts.is_empty() => Subject::Parent,
             "service" => service(parts),
             "query" => Subject::Query { name: parts.join(".") },
@@ -101,7 +101,7 @@ impl Zone {
     /// Returns whether the labels between the type and the domain refer to this cluster. They may be missing, or be `dc1`, or
     /// `dc1.dc` as in newer versions of Consul. Consul Enterprise also has namespaces and partitions, which are always called
     /// `default` here.
-    fn is_here(&self, labels: &[String]) -> bool {
+    fn is_own_datacenter(&self, labels: &[String]) -> bool {
         let is_ours = |datacenter: &str| self.datacenter.eq_ignore_ascii_case(datacenter);
         match labels {
             [datacenter] => is_ours(datacenter),
@@ -117,18 +117,18 @@ impl Zone {
     }
 
     /// Returns whether names with a type may end with these labels and the domain.
-    fn is_above(&self, labels: &[String]) -> bool {
+    fn is_valid_suffix(&self, labels: &[String]) -> bool {
         let is_half_a_pair = |labels: &[String]| {
             let is_kind = labels.first().is_some_and(|kind| ["dc", "ns", "ap"].contains(&kind.as_str()));
-            is_kind && labels.len() % 2 == 1 && (labels.len() == 1 || self.is_here(&labels[1..]))
+            is_kind && labels.len() % 2 == 1 && (labels.len() == 1 || self.is_own_datacenter(&labels[1..]))
         };
-        self.is_here(labels) || is_half_a_pair(labels)
+        self.is_own_datacenter(labels) || is_half_a_pair(labels)
     }
 
     /// Returns `<node>.node.<datacenter>.<domain>`, or `None` if the host's name cannot be part of a DNS name.
     pub(super) fn node_name(&self, node: &str, domain: &Name) -> Option<Name> {
         let labels = node.split('.').chain(["node", &self.datacenter]).map(str::as_bytes);
-        below(labels, domain)
+        subdomain(labels, domain)
     }
 
     /// Returns `<digits>.addr.<datacenter>.<domain>`.
@@ -137,12 +137,12 @@ impl Zone {
             IpAddr::V4(address) => format!("{:08x}", address.to_bits()),
             IpAddr::V6(address) => format!("{:032x}", address.to_bits()),
         };
-        below([digits.as_str(), "addr", &self.datacenter].map(str::as_bytes), domain)
+        subdomain([digits.as_str(), "addr", &self.datacenter].map(str::as_bytes), domain)
     }
 
     /// Returns `<service>.service.<datacenter>.<domain>`.
     pub(super) fn service_name(&self, service: &str, domain: &Name) -> Option<Name> {
-        below([service, "service", &self.datacenter].map(str::as_bytes), domain)
+        subdomain([service, "service", &self.datacenter].map(str::as_bytes), domain)
     }
 
     pub(super) fn main_domain(&self) -> &Name {
@@ -150,7 +150,7 @@ impl Zone {
     }
 }
 
-fn below<'l>(labels: impl IntoIterator<Item = &'l [u8]>, domain: &Name) -> Option<Name> {
+fn subdomain<'l>(labels: impl IntoIterator<Item = &'l [u8]>, domain: &Name) -> Option<Name> {
     Name::from_labels(labels).ok()?.append_domain(domain).ok()
 }
 
@@ -190,7 +190,7 @@ mod tests {
 
     fn subject(name: &str) -> Subject {
         let (zone, name) = (zone(), Name::from_ascii(name).unwrap());
-        let NameCategory::Ours(domain) = zone.place(&name) else { panic!("{name} is not ours") };
+        let NameCategory::Ours(domain) = zone.category(&name) else { panic!("{name} is not ours") };
         zone.subject(&name, domain)
     }
 
@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn only_names_of_the_domains_and_of_addresses_are_answered() {
         let zone = zone();
-        let place = |name: &str| zone.place(&Name::from_ascii(name).unwrap());
+        let place = |name: &str| zone.category(&Name::from_ascii(name).unwrap());
         assert_eq!(place("example.com."), NameCategory::Foreign);
         assert_eq!(place("notconsul."), NameCategory::Foreign);
         assert_eq!(place("."), NameCategory::Foreign);

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 /// Parses the first value of `text`, and ignores the rest. The error is Go's message.
 pub(crate) fn parse(text: &[u8]) -> Result<Value<'_>, String> {
     let mut check = Checker { text, at: 0 };
-    check.blanks();
+    check.skip_blanks();
     if check.at == text.len() {
         return Err("EOF".to_owned());
     }
@@ -74,7 +74,7 @@ impl<'j> Value<'j> {
     }
 
     /// Returns the fields of an object, or none for `null`.
-    pub(crate) fn members(self) -> Option<Parts<'j>> {
+    pub(crate) fn fields(self) -> Option<Parts<'j>> {
         self.parts(Kind::Object)
     }
 
@@ -196,7 +196,7 @@ struct Checker<'j> {
 }
 
 impl Checker<'_> {
-    fn blanks(&mut self) {
+    fn skip_blanks(&mut self) {
         while matches!(self.text.get(self.at), Some(b' ' | b'\t' | b'\r' | b'\n')) {
             self.at += 1;
         }
@@ -221,11 +221,11 @@ impl Checker<'_> {
     fn value(&mut self) -> Result<(), String> {
         let mut open: Vec<u8> = Vec::new();
         loop {
-            self.blanks();
+            self.skip_blanks();
             let opened = match self.peek()? {
                 bracket @ (b'{' | b'[') => {
                     self.at += 1;
-                    self.blanks();
+                    self.skip_blanks();
                     open.push(bracket);
                     !self.closes(&mut open)?
                 }
@@ -243,10 +243,10 @@ impl Checker<'_> {
                 let Some(bracket) = open.last().copied() else {
                     return Ok(());
                 };
-                self.blanks();
+                self.skip_blanks();
                 if self.peek()? == b',' {
                     self.at += 1;
-                    self.blanks();
+                    self.skip_blanks();
                     self.name_if_object(&open)?;
                     break;
                 }
@@ -273,12 +273,12 @@ impl Checker<'_> {
         if open.last() != Some(&b'{') {
             return Ok(());
         }
-        self.blanks();
+        self.skip_blanks();
         if self.peek()? != b'"' {
             return Err(self.invalid("looking for beginning of object key string"));
         }
         self.quoted()?;
-        self.blanks();
+        self.skip_blanks();
         if self.peek()? != b':' {
             return Err(self.invalid("after object key"));
         }
@@ -393,7 +393,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn syntax_errors_have_gos_texts() {
+    fn syntax_errors_have_the_messages_of_go() {
         let table = [
             ("", "EOF"),
             ("  ", "EOF"),
@@ -429,15 +429,15 @@ mod tests {
     }
 
     #[test]
-    fn values_are_walked() {
+    fn arrays_and_objects_can_be_iterated() {
         let text = br#" [ {"Key" : "a\n\u00e9\ud83d\ude00\ud800/\/", "N":18446744073709551615, "E":{}, "L":[], "Z":null}, 7 ] tail"#;
         let mut elements = parse(text).unwrap().elements().unwrap();
-        let mut members = elements.element().unwrap().members().unwrap();
+        let mut members = elements.element().unwrap().fields().unwrap();
         let (name, value) = members.entry().unwrap();
         assert_eq!(&*name, b"Key");
         assert_eq!(&*value.string().unwrap(), "a\né😀\u{fffd}//".as_bytes());
         assert_eq!(members.entry().unwrap().1.number(), Some("18446744073709551615"));
-        assert!(members.entry().unwrap().1.members().unwrap().entry().is_none());
+        assert!(members.entry().unwrap().1.fields().unwrap().entry().is_none());
         assert!(members.entry().unwrap().1.elements().unwrap().element().is_none());
         let null = members.entry().unwrap().1;
         assert!(members.entry().is_none());
@@ -454,7 +454,7 @@ mod tests {
             if let Some(mut parts) = value.elements() {
                 std::iter::from_fn(|| parts.element()).for_each(read);
             }
-            if let Some(mut parts) = value.members() {
+            if let Some(mut parts) = value.fields() {
                 std::iter::from_fn(|| parts.entry()).for_each(|(_, value)| read(value));
             }
         }

@@ -85,7 +85,7 @@ impl Compiler {
             return Err(RegexpError::TooLarge);
         }
         let tree = ast::parse::Parser::new().parse(text).map_err(|error| RegexpError::invalid(&error))?;
-        let Ok(survey) = ast::visit(&tree, Survey::default());
+        let Ok(survey) = ast::visit(&tree, PatternAnalysis::default());
         self.classes_left = self.classes_left.checked_sub(survey.cost()).ok_or(RegexpError::TooLarge)?;
         let mut builder = RegexBuilder::new(&survey.rewritten(text));
         // The second limit is that of the cache for searches.
@@ -100,7 +100,7 @@ impl Compiler {
 
 /// The parts of an expression that are expensive, or that have another meaning in Go.
 #[derive(Debug, Default)]
-struct Survey {
+struct PatternAnalysis {
     /// The number of classes that may have most characters of Unicode.
     large_classes: usize,
     ignores_case: bool,
@@ -108,7 +108,7 @@ struct Survey {
     replacements: Vec<(Span, &'static str)>,
 }
 
-impl Survey {
+impl PatternAnalysis {
     fn cost(&self) -> usize {
         self.large_classes * if self.ignores_case { FOLDING_COST } else { 1 }
     }
@@ -123,12 +123,12 @@ impl Survey {
         out + &text[copied..]
     }
 
-    fn note_flags(&mut self, flags: &Flags) {
+    fn record_flags(&mut self, flags: &Flags) {
         self.ignores_case |= flags.flag_state(Flag::CaseInsensitive) == Some(true);
     }
 
     /// The replacements are also valid inside of brackets.
-    fn note_escape(&mut self, class: &ClassPerl) {
+    fn record_escape(&mut self, class: &ClassPerl) {
         let replacement = match (&class.kind, class.negated) {
             (ClassPerlKind::Digit, false) => "[0-9]",
             (ClassPerlKind::Digit, true) => "[^0-9]",
@@ -141,20 +141,20 @@ impl Survey {
     }
 }
 
-impl ast::Visitor for Survey {
-    type Output = Survey;
+impl ast::Visitor for PatternAnalysis {
+    type Output = PatternAnalysis;
     type Err = Infallible;
 
-    fn finish(self) -> Result<Survey, Infallible> {
+    fn finish(self) -> Result<PatternAnalysis, Infallible> {
         Ok(self)
     }
 
     fn visit_pre(&mut self, part: &Ast) -> Result<(), Infallible> {
         match part {
-            Ast::Flags(set) => self.note_flags(&set.flags),
-            Ast::Group(group) => group.flags().into_iter().for_each(|flags| self.note_flags(flags)),
+            Ast::Flags(set) => self.record_flags(&set.flags),
+            Ast::Group(group) => group.flags().into_iter().for_each(|flags| self.record_flags(flags)),
             Ast::ClassUnicode(_) => self.large_classes += 1,
-            Ast::ClassPerl(class) => self.note_escape(class),
+            Ast::ClassPerl(class) => self.record_escape(class),
             Ast::Assertion(assertion) if assertion.kind == AssertionKind::WordBoundary => {
                 self.replacements.push((assertion.span, r"(?-u:\b)"));
             }
@@ -169,7 +169,7 @@ impl ast::Visitor for Survey {
     fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), Infallible> {
         let is_large = match item {
             ClassSetItem::Perl(class) => {
-                self.note_escape(class);
+                self.record_escape(class);
                 class.negated
             }
             ClassSetItem::Ascii(class) => class.negated,

@@ -9,26 +9,26 @@ use std::time::{Duration, Instant};
 /// The most connections of one host. An agent before 0.5.0 has one for each query that waits.
 pub(crate) const CONNECTIONS_PER_HOST_MAX: usize = 2_048;
 /// The contacts are read again after this time.
-const AGE_MAX: Duration = Duration::from_secs(1);
+const CACHE_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The contacts, as headers.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Contacts {
+pub(crate) struct ClusterInfo {
     /// The key by which hosts recognize the members.
-    pub(crate) pin: HeaderValue,
+    pub(crate) ca_pin: HeaderValue,
     /// The addresses of the members.
     pub(crate) servers: HeaderValue,
     /// The index of the newest change that took permissions from clients.
-    pub(crate) revoked: HeaderValue,
+    pub(crate) revocation_index: HeaderValue,
     /// Identifies the permissions of clients without a token.
-    pub(crate) dns_rights: HeaderValue,
+    pub(crate) dns_permissions: HeaderValue,
     /// The name of the datacenter.
     pub(crate) datacenter: HeaderValue,
 }
 
-impl Contacts {
+impl ClusterInfo {
     /// Returns the number by which a host shows that it knows these contacts.
-    pub(crate) fn number(&self) -> u64 {
+    pub(crate) fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.hash(&mut hasher);
         hasher.finish()
@@ -37,14 +37,14 @@ impl Contacts {
 
 /// The contacts that were read last.
 #[derive(Default)]
-pub(crate) struct LastContacts(Mutex<Option<(Contacts, Instant)>>);
+pub(crate) struct ClusterInfoCache(Mutex<Option<(ClusterInfo, Instant)>>);
 
-impl LastContacts {
+impl ClusterInfoCache {
     /// Returns the contacts. `read`: reads the current ones.
-    pub(crate) fn get<E>(&self, read: impl FnOnce() -> Result<Contacts, E>) -> Result<Contacts, E> {
+    pub(crate) fn get<E>(&self, read: impl FnOnce() -> Result<ClusterInfo, E>) -> Result<ClusterInfo, E> {
         let kept = lock(&self.0).clone();
         if let Some((contacts, at)) = kept
-            && at.elapsed() < AGE_MAX
+            && at.elapsed() < CACHE_AGE_MAX
         {
             return Ok(contacts);
         }
@@ -59,13 +59,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn contacts_are_not_read_for_each_request() {
-        let (last, value) = (LastContacts::default(), HeaderValue::from_static("a"));
-        let contacts = Contacts {
-            pin: value.clone(),
+    fn cluster_info_is_not_read_for_each_request() {
+        let (last, value) = (ClusterInfoCache::default(), HeaderValue::from_static("a"));
+        let contacts = ClusterInfo {
+            ca_pin: value.clone(),
             servers: value.clone(),
-            revoked: value.clone(),
-            dns_rights: value.clone(),
+            revocation_index: value.clone(),
+            dns_permissions: value.clone(),
             datacenter: value,
         };
         assert_eq!(last.get(|| Ok::<_, ()>(contacts.clone())), Ok(contacts.clone()));

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 /// Smaller deletions are everyday work of programs, and would push all other events out of the audit. So it has only the first one of each
 /// client and prefix in a day.
-const MANY_KEYS: u64 = 100;
+const BULK_DELETE_KEYS: u64 = 100;
 /// Up to this number, keys are counted before they are deleted.
-const COUNTED_MAX: usize = 1_000;
+const COUNTED_KEYS_MAX: usize = 1_000;
 
 /// An operation that a client has started. It may continue after the client has disconnected, and the audit records it in any case.
 pub(crate) struct Attempt {
@@ -26,13 +26,13 @@ pub(crate) struct Attempt {
 
 impl Attempt {
     pub(crate) fn begin(context: &Context, request: &ApiRequest<'_>, event: &'static str, what: String) -> Attempt {
-        let (who, from) = (context.who(request), request.client.to_string());
+        let (who, from) = (context.audit_name(request), request.client.to_string());
         let outcome = Outcome::Unknown("the client disconnected before the response".to_owned());
         Attempt { audit: context.cluster.audit.clone(), event: Some(Event { event, who, from, what, outcome }) }
     }
 
     /// Replaces the description of the operation, now that its details are known.
-    pub(crate) fn was(&mut self, what: String) {
+    pub(crate) fn set_description(&mut self, what: String) {
         self.event.iter_mut().for_each(|event| event.what.clone_from(&what));
     }
 
@@ -42,33 +42,33 @@ impl Attempt {
             Err(error) => Outcome::Refused(error.to_string()),
         };
         if let Some(event) = self.event.take() {
-            self.audit.attempted(Event { outcome, ..event });
+            self.audit.record_attempt(Event { outcome, ..event });
         }
     }
 
     /// Records a successful operation that programs repeat all day. `topic` tells the operations of one client apart.
     fn end_routine(mut self, topic: String) {
         if let Some(event) = self.event.take() {
-            self.audit.routine(Event { outcome: Outcome::Done, ..event }, topic);
+            self.audit.record_routine(Event { outcome: Outcome::Done, ..event }, topic);
         }
     }
 
     /// Drops the event, because nothing happened.
-    pub(crate) fn forget(mut self) {
+    pub(crate) fn discard(mut self) {
         self.event = None;
     }
 }
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        self.event.take().into_iter().for_each(|event| self.audit.attempted(event));
+        self.event.take().into_iter().for_each(|event| self.audit.record_attempt(event));
     }
 }
 
 /// Logs an operation without a row in the audit: because the state machine writes it, or because it would fill the audit.
-pub(crate) fn logged(context: &Context, request: &ApiRequest<'_>, event: &'static str, what: String) {
-    let (who, from) = (context.who(request), request.client.to_string());
-    context.cluster.audit.logged(&Event { event, who, from, what, outcome: Outcome::Done });
+pub(crate) fn log_only(context: &Context, request: &ApiRequest<'_>, event: &'static str, what: String) {
+    let (who, from) = (context.audit_name(request), request.client.to_string());
+    context.cluster.audit.log_only(&Event { event, who, from, what, outcome: Outcome::Done });
 }
 
 /// Moves leadership to the named field, or to the best follower.
@@ -81,7 +81,7 @@ pub(crate) async fn transfer(
     let mut attempt = Attempt::begin(context, request, event::LEADER_TRANSFER, what);
     let moved = context.cluster.consensus.membership().transfer_leadership(to).await;
     if let Ok((from, to, _)) = &moved {
-        attempt.was(format!("from {} to {}", from.info.name, to.info.name));
+        attempt.set_description(format!("from {} to {}", from.info.name, to.info.name));
     }
     attempt.end(&moved);
     moved
@@ -89,7 +89,7 @@ pub(crate) async fn transfer(
 
 /// Runs an operation that deletes everything under these prefixes, and records the client. `is_done` tells from the result whether it had an
 /// effect.
-pub(crate) async fn deleting<T, E: Display>(
+pub(crate) async fn audit_deletion<T, E: Display>(
     context: &Context,
     request: &ApiRequest<'_>,
     prefixes: &[&[u8]],
@@ -103,7 +103,7 @@ pub(crate) async fn deleting<T, E: Display>(
     let watches = context.cluster.consensus.watches();
     watches.until_acked_applied().await;
     // Counted before, because a follower applies the deletion only after its client has the response.
-    let found = keys_under(context, prefixes).unwrap_or(0);
+    let found = count_keys(context, prefixes).unwrap_or(0);
     if found == 0 {
         return proposed.await;
     }
@@ -115,27 +115,27 @@ pub(crate) async fn deleting<T, E: Display>(
     watches.until_acked_applied().await;
     let difference = before.saturating_sub(keys());
     let gone = if proposed.as_ref().is_ok_and(is_done) { found.max(difference) } else { difference };
-    attempt.was(describe(prefixes, Some(gone)));
-    if gone >= MANY_KEYS || (gone > 0 && prefixes.contains(&b"".as_slice())) {
+    attempt.set_description(describe(prefixes, Some(gone)));
+    if gone >= BULK_DELETE_KEYS || (gone > 0 && prefixes.contains(&b"".as_slice())) {
         attempt.end(&proposed);
     } else if gone > 0 && proposed.is_ok() {
-        attempt.end_routine(folder(prefixes));
+        attempt.end_routine(top_prefix(prefixes));
     } else {
-        attempt.forget();
+        attempt.discard();
     }
     proposed
 }
 
-/// Counts the keys under these prefixes, each up to [`COUNTED_MAX`].
-fn keys_under(context: &Context, prefixes: &[&[u8]]) -> Result<u64, StateError> {
+/// Counts the keys under these prefixes, each up to [`COUNTED_KEYS_MAX`].
+fn count_keys(context: &Context, prefixes: &[&[u8]]) -> Result<u64, StateError> {
     let view = context.cluster.consensus.state().view()?;
-    let counts = prefixes.iter().map(|prefix| view.kv_count(prefix, COUNTED_MAX));
+    let counts = prefixes.iter().map(|prefix| view.kv_count(prefix, COUNTED_KEYS_MAX));
     let found = counts.sum::<Result<usize, StateError>>()?;
     Ok(u64::try_from(found).unwrap_or(u64::MAX))
 }
 
 /// Returns the top-level prefix of the first prefix.
-fn folder(prefixes: &[&[u8]]) -> String {
+fn top_prefix(prefixes: &[&[u8]]) -> String {
     let top = prefixes.first().and_then(|prefix| prefix.split(|byte| *byte == b'/').next());
     quoted(top.unwrap_or_default())
 }
@@ -155,7 +155,7 @@ fn describe(prefixes: &[&[u8]], gone: Option<u64>) -> String {
 }
 
 /// Returns the differences of the second JSON object from the first as `name=value`. A field that it lacks has its default.
-pub(crate) fn changes(before: &Value, after: &Value) -> String {
+pub(crate) fn describe_changes(before: &Value, after: &Value) -> String {
     let (Value::Object(before), Value::Object(after)) = (before, after) else { return String::new() };
     let changed = after.iter().filter(|(name, value)| before.get(*name) != Some(value));
     let changed = changed.map(|(name, value)| format!("{name}={value}"));
@@ -173,19 +173,19 @@ mod tests {
     fn changes_are_described_with_their_new_values() {
         let before = json!({"MinQuorum": 0, "CleanupDeadServers": true, "LastContactThreshold": "200ms"});
         let after = json!({"MinQuorum": 3, "CleanupDeadServers": true, "LastContactThreshold": "1s", "New": false});
-        assert_eq!(changes(&before, &after), r#"LastContactThreshold="1s" MinQuorum=3 New=false"#);
-        assert_eq!(changes(&after, &after), "nothing changed");
-        assert_eq!(changes(&json!({"DeadServerThreshold": "1m"}), &json!({})), "DeadServerThreshold=default");
+        assert_eq!(describe_changes(&before, &after), r#"LastContactThreshold="1s" MinQuorum=3 New=false"#);
+        assert_eq!(describe_changes(&after, &after), "nothing changed");
+        assert_eq!(describe_changes(&json!({"DeadServerThreshold": "1m"}), &json!({})), "DeadServerThreshold=default");
     }
 
     #[test]
     fn a_deletion_names_its_prefixes_and_how_much_is_gone() {
         let (a, b) = (KvWrite::DeleteTree { prefix: b"a/" }, KvWrite::DeleteTree { prefix: b"b/" });
         let (one, all) = (KvWrite::Delete { key: b"c" }, KvWrite::DeleteTree { prefix: b"" });
-        let told = |writes: &[KvWrite<'_>]| describe(&deleted_trees(writes), Some(100));
-        assert_eq!(told(&[a]), r#"the keys under "a/": about 100"#);
-        assert_eq!(told(&[a, one, b]), r#"the keys under "a/", "b/": about 100"#);
-        assert_eq!(told(&[a, all]), "all keys: about 100");
+        let reported = |writes: &[KvWrite<'_>]| describe(&deleted_trees(writes), Some(100));
+        assert_eq!(reported(&[a]), r#"the keys under "a/": about 100"#);
+        assert_eq!(reported(&[a, one, b]), r#"the keys under "a/", "b/": about 100"#);
+        assert_eq!(reported(&[a, all]), "all keys: about 100");
         assert!(deleted_trees([&one]).is_empty());
     }
 }

@@ -1,7 +1,7 @@
 //! Changes of the services and checks of a host, as clients request them.
 
 use crate::checks::{CheckDefinition, Document, ServiceDefinition, status_word};
-use crate::go_format::object::{self, Members, Object};
+use crate::go_format::object::{self, FieldList, Object};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::path;
 use crate::http::protocol::query::QueryString;
@@ -40,11 +40,11 @@ impl Change {
     }
 
     /// Reads the changes that a request describes. Only a file contains several.
-    pub(crate) fn requested(uri: &Uri, body: &[u8]) -> Result<Vec<Change>, ApiError> {
+    pub(crate) fn from_request(uri: &Uri, body: &[u8]) -> Result<Vec<Change>, ApiError> {
         let path = path::unescape(uri.path().as_bytes(), false).ok_or(ApiError::BadPath)?;
         let path = String::from_utf8_lossy(&path);
         let query = QueryString::parse(uri.query())?;
-        let wrong = |wrong: object::Wrong| ApiError::bad_request(wrong.for_clients());
+        let wrong = |wrong: object::JsonError| ApiError::bad_request(wrong.client_message());
         let mut parts = path.strip_prefix("/v1/agent/").ok_or(ApiError::UnknownPath)?.splitn(3, '/');
         let [noun, verb, id] = [(); 3].map(|()| parts.next().unwrap_or_default());
         let report = |status| {
@@ -52,7 +52,9 @@ impl Change {
             Change::Report { check_id, status, output }
         };
         let change = match (noun, verb) {
-            ("service", "register") if !query.text("format").is_empty() => return in_file(&query.text("format"), body),
+            ("service", "register") if !query.text("format").is_empty() => {
+                return parse_file(&query.text("format"), body);
+            }
             ("service", "register") => Change::RegisterService {
                 service: ServiceDefinition::parse(body).map_err(wrong)?,
                 // As in Consul, the parameter is set if it has no value or is `true`.
@@ -94,7 +96,7 @@ impl fmt::Display for Change {
 }
 
 /// Reads the services and checks in a file with definitions.
-fn in_file(format: &str, body: &[u8]) -> Result<Vec<Change>, ApiError> {
+fn parse_file(format: &str, body: &[u8]) -> Result<Vec<Change>, ApiError> {
     let text = konsul_api::text::decode(body).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let unknown = || ApiError::bad_request(format!("format {format:?} is not supported; use json, toml or hcl"));
     let document = Document::parse(format, &text).ok_or_else(unknown)?;
@@ -114,10 +116,10 @@ pub(crate) struct Report {
 impl Object<'_> for Report {
     const NAME: &'static str = "checkUpdate";
 
-    fn members(&mut self, list: &mut Members<'_>) {
+    fn fields(&mut self, list: &mut FieldList<'_>) {
         let statuses = CheckStatus::ALL.map(CheckStatus::word);
         list.one_of("Status", &mut self.status, &statuses, "The new status of the check.");
-        list.member("Output", &mut self.output, "The reason, for people.");
+        list.field("Output", &mut self.output, "The reason, for people.");
         list.require(&["Status"]);
     }
 }

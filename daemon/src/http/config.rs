@@ -101,17 +101,17 @@ pub enum NonLeaderWrites {
 }
 
 /// The path of the admin socket in packages, where konsulctl finds it by itself.
-pub(crate) const USUAL_SOCKET: &str = "/run/konsul/admin.sock";
+pub(crate) const DEFAULT_ADMIN_SOCKET: &str = "/run/konsul/admin.sock";
 
 /// A socket this node listens on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listening {
+pub struct ListenSocket {
     /// The purpose of the socket.
     pub name: &'static str,
     /// `host:port`, or a path.
     pub address: String,
     /// Whether the service manager holds the socket open while the node restarts.
-    pub is_passed: bool,
+    pub is_from_systemd: bool,
 }
 
 /// This host, whether or not it belongs to a cluster.
@@ -132,7 +132,7 @@ pub struct Host {
     /// The domain of the names of services; `None`: this node answers no DNS queries.
     pub dns_domain: Option<String>,
     /// The sockets on which this node listens.
-    pub listening: Arc<[Listening]>,
+    pub sockets: Arc<[ListenSocket]>,
     /// A directory for files that exist only during a request.
     pub work_dir: PathBuf,
     pub clock: Clock,
@@ -142,10 +142,10 @@ pub struct Host {
 pub struct WaitingNode {
     pub host: Host,
     /// Accepts the requests `init` and `join`.
-    pub lobby: EntryHandle,
+    pub entry_handle: EntryHandle,
     /// How long a request that only a member can answer waits on a node that is about to become a member again. `None`: the node is in
     /// no cluster.
-    pub hold: Option<Duration>,
+    pub hold_timeout: Option<Duration>,
 }
 
 /// The cluster of a member.
@@ -169,7 +169,7 @@ pub struct Cluster {
     /// Changes of the services and checks of this host that wait for a leader.
     pub pending: PendingChanges,
     /// Accepts the request to join another cluster.
-    pub lobby: EntryHandle,
+    pub entry_handle: EntryHandle,
 }
 
 /// A host that belongs to a cluster without being a member.
@@ -184,35 +184,35 @@ pub struct AgentParts {
     /// Changes that wait for a server.
     pub pending: PendingChanges,
     /// Set while a client lets this host leave the cluster, and afterwards.
-    pub leaves: Arc<AtomicBool>,
+    pub is_leaving: Arc<AtomicBool>,
     /// Accepts the request to join with another token.
-    pub lobby: EntryHandle,
+    pub entry_handle: EntryHandle,
     /// Owns the tasks that send long responses.
     pub tasks: TaskTracker,
 }
 
 impl Host {
     /// Returns the counters of refused requests.
-    pub(crate) fn refused(&self) -> &Refused {
+    pub(crate) fn refusal_metrics(&self) -> &Refused {
         &self.metrics.http.refused
     }
 
     /// Returns the sockets for administrators of this host.
-    pub(crate) fn admin_sockets(&self) -> impl Iterator<Item = &Listening> {
-        self.listening.iter().filter(|listening| listening.name == "admin")
+    pub(crate) fn admin_sockets(&self) -> impl Iterator<Item = &ListenSocket> {
+        self.sockets.iter().filter(|listening| listening.name == "admin")
     }
 }
 
 impl WaitingNode {
     /// Explains why this node cannot answer a request that only a cluster member can answer.
-    pub(crate) fn why_no_member(&self) -> String {
-        let doing = self.lobby.doing();
+    pub(crate) fn non_member_reason(&self) -> String {
+        let doing = self.entry_handle.activity();
         if doing.has_joined {
             return "this node has joined its cluster and still receives the state; retry later, or use another node"
                 .to_owned();
         }
-        let doing = doing.what;
-        match self.hold {
+        let doing = doing.description;
+        match self.hold_timeout {
             Some(_) => format!("this node is not a member again yet: {doing}; retry later, or use another node"),
             None => format!("this node is not in a cluster yet: {doing}"),
         }

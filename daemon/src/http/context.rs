@@ -4,7 +4,7 @@ use crate::acl::Caller;
 use crate::checks::{Catalog, HostChecks};
 use crate::cluster::attempts::Attempts;
 use crate::cluster::entry_requests::EntryHandle;
-use crate::http::agent_contacts::LastContacts;
+use crate::http::agent_contacts::ClusterInfoCache;
 use crate::http::config::{AgentParts, Cluster, Host, NonLeaderWrites, WaitingNode};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::Client;
@@ -13,12 +13,12 @@ use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::json;
 use crate::http::protocol::query::{QueryString, ReadOptions};
 use crate::http::protocol::upload::Limit;
-use crate::http::proxy::known_rights::{KnownRights, report_refusals};
+use crate::http::proxy::coalesce::Coalescer;
 use crate::http::proxy::pending::PendingChanges;
+use crate::http::proxy::permission_cache::{PermissionCache, report_refusals};
 use crate::http::proxy::relay::{NoResponse, Relay};
-use crate::http::proxy::shared_question::SharedQuestions;
-use crate::http::read::blocking::Blocking;
-use crate::http::read::large::{LargeAnswers, Workers};
+use crate::http::read::blocking::BlockingQueries;
+use crate::http::read::large::{LargeResponses, Workers};
 use crate::http::read::reader::Reader;
 use crate::http::waiter::Waiter;
 use crate::raft::{Consistency, Contact, ReadPermit};
@@ -56,7 +56,7 @@ impl WaitingNode {
     /// Returns this node as a member. Waits for that if it is expected soon.
     pub(crate) async fn member<'c>(&self, context: &'c SetOnce<Context>) -> Option<&'c Context> {
         let _counted = Waiter::count(&self.host.metrics.http.held);
-        timeout(self.hold.unwrap_or_default(), context.wait()).await.ok()
+        timeout(self.hold_timeout.unwrap_or_default(), context.wait()).await.ok()
     }
 }
 
@@ -68,11 +68,11 @@ pub(crate) struct Context {
     pub(crate) cluster: Cluster,
     /// Performs reads that are too large for the threads that serve requests.
     pub(crate) reader: Reader,
-    pub(crate) blocking: Blocking,
+    pub(crate) blocking: BlockingQueries,
     /// Counts how often each signed token was exchanged for an access token, by the token's hash.
     pub(crate) logins: Mutex<Attempts<[u8; 32]>>,
     /// The agents that use this node.
-    pub(crate) contacts: LastContacts,
+    pub(crate) cluster_info: ClusterInfoCache,
     /// Owns tasks that outlive their request.
     pub(crate) tasks: TaskTracker,
     /// Cancelled when the node stops.
@@ -80,7 +80,7 @@ pub(crate) struct Context {
 }
 
 /// The response for all clients that share a query. `None`: it is too long to be shared.
-pub(crate) type SharedAnswer = Result<Option<Response<Bytes>>, NoResponse>;
+pub(crate) type SharedResponse = Result<Option<Response<Bytes>>, NoResponse>;
 
 /// An agent. It answers requests about itself, and forwards all others.
 pub(crate) struct AgentNode {
@@ -92,15 +92,15 @@ pub(crate) struct AgentNode {
     /// Changes that wait for a server.
     pub(crate) pending: PendingChanges,
     /// Set while a client lets this host leave the cluster, and afterwards.
-    pub(crate) leaves: Arc<AtomicBool>,
+    pub(crate) is_leaving: Arc<AtomicBool>,
     /// Accepts the request to join with another token.
-    pub(crate) lobby: EntryHandle,
+    pub(crate) entry_handle: EntryHandle,
     /// The permissions of clients, as servers have returned them.
-    pub(crate) rights: KnownRights,
+    pub(crate) permissions: PermissionCache,
     /// Sends the requests of clients to a server.
     pub(crate) relay: Relay,
     /// The blocking queries of clients.
-    pub(crate) questions: SharedQuestions<SharedAnswer>,
+    pub(crate) coalescer: Coalescer<SharedResponse>,
     /// The threads that write large responses.
     pub(crate) workers: Workers,
     /// Cancelled when the host stops.
@@ -109,15 +109,28 @@ pub(crate) struct AgentNode {
 
 impl AgentNode {
     pub(crate) fn new(parts: AgentParts, stop: CancellationToken) -> AgentNode {
-        let AgentParts { host, agent, catalog, upstream, pending, leaves, lobby, tasks } = parts;
+        let AgentParts { host, agent, catalog, upstream, pending, is_leaving, entry_handle, tasks } = parts;
         let relay = Relay::new(upstream.clone(), host.limits.clone(), tasks.clone());
-        let cleaning = relay.kept.clone().clean(upstream.clone());
+        let cleaning = relay.cache.clone().evict_unused(upstream.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(cleaning));
-        let (rights, workers) = (KnownRights::default(), Workers::start());
-        let reporting = report_refusals(rights.refusals.clone(), upstream.clone(), host.clock);
+        let (permissions, workers) = (PermissionCache::default(), Workers::start());
+        let reporting = report_refusals(permissions.refusals.clone(), upstream.clone(), host.clock);
         tasks.spawn(stop.clone().run_until_cancelled_owned(reporting));
-        let questions = SharedQuestions::new(tasks, stop.clone());
-        AgentNode { host, agent, catalog, upstream, pending, leaves, lobby, rights, relay, questions, workers, stop }
+        let coalescer = Coalescer::new(tasks, stop.clone());
+        AgentNode {
+            host,
+            agent,
+            catalog,
+            upstream,
+            pending,
+            is_leaving,
+            entry_handle,
+            permissions,
+            relay,
+            coalescer,
+            workers,
+            stop,
+        }
     }
 }
 
@@ -126,11 +139,11 @@ pub(crate) struct ApiRequest<'r> {
     /// The client that sent the request.
     pub(crate) client: &'r Client,
     /// The client's identity for access control.
-    pub(crate) asker: Caller,
+    pub(crate) caller: Caller,
     pub(crate) uri: &'r Uri,
     pub(crate) headers: &'r HeaderMap,
     /// The decoded path behind the route's prefix.
-    pub(crate) rest: &'r [u8],
+    pub(crate) path_suffix: &'r [u8],
     pub(crate) query: QueryString<'r>,
     /// The name of the datacenter that this node belongs to.
     pub(crate) datacenter: &'r str,
@@ -142,13 +155,13 @@ pub(crate) struct ApiRequest<'r> {
 
 impl ApiRequest<'_> {
     /// Returns the variable part of the path. `missing`: the error text if it is empty.
-    pub(crate) fn in_path(&self, missing: &'static str) -> Result<&[u8], ApiError> {
-        if self.rest.is_empty() { Err(ApiError::bad_request(missing)) } else { Ok(self.rest) }
+    pub(crate) fn path_param(&self, missing: &'static str) -> Result<&[u8], ApiError> {
+        if self.path_suffix.is_empty() { Err(ApiError::bad_request(missing)) } else { Ok(self.path_suffix) }
     }
 
     /// Returns the same as text. Invalid UTF-8 becomes the replacement character.
     pub(crate) fn name_in_path(&self, missing: &'static str) -> Result<String, ApiError> {
-        Ok(String::from_utf8_lossy(self.in_path(missing)?).into_owned())
+        Ok(String::from_utf8_lossy(self.path_param(missing)?).into_owned())
     }
 
     pub(crate) fn pretty(&self) -> bool {
@@ -161,19 +174,19 @@ impl ApiRequest<'_> {
     }
 
     /// Returns 200 with this value as JSON.
-    pub(crate) fn serialized(&self, answer: &impl serde::Serialize) -> Response<Body> {
-        self.json(serde_json::to_vec(answer).expect("wire types have string keys only and no failing serializer"))
+    pub(crate) fn respond_json(&self, response: &impl serde::Serialize) -> Response<Body> {
+        self.json(serde_json::to_vec(response).expect("wire types have string keys only and no failing serializer"))
     }
 
     /// Returns 200 with JSON that may be long. `write` runs on the threads for large responses.
-    pub(crate) async fn written(
+    pub(crate) async fn large_json(
         &self,
         workers: &Workers,
         write: impl FnOnce() -> Result<Vec<u8>, ApiError> + Send + 'static,
     ) -> ApiResult {
         let is_pretty = self.pretty();
         let write = move || write().map(|compact| if is_pretty { json::pretty(&compact) } else { compact });
-        let written = workers.run(&mut workers.turn(), write).await.ok_or_else(ApiError::stopping)?;
+        let written = workers.run(&mut workers.begin_job(), write).await.ok_or_else(ApiError::stopping)?;
         Ok(headers::ok(value::JSON, Body::from(written?)))
     }
 }
@@ -186,35 +199,35 @@ impl Context {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Context {
-        let cut_off = host.refused().slow_reader.clone();
+        let cut_off = host.refusal_metrics().slow_reader.clone();
         let reader = Reader {
             consensus: cluster.consensus.clone(),
             limits: host.limits.clone(),
-            large: LargeAnswers::new(host.limits.clone(), &host.work_dir, tasks.clone(), cut_off),
-            recent: Arc::default(),
+            large_responses: LargeResponses::new(host.limits.clone(), &host.work_dir, tasks.clone(), cut_off),
+            cached: Arc::default(),
         };
-        let blocking = Blocking::new(reader.clone(), host.metrics.http.clone(), tasks.clone(), stop.clone());
-        let (logins, contacts) = Default::default();
-        Context { host, agent, cluster, reader, blocking, logins, contacts, tasks, stop }
+        let blocking = BlockingQueries::new(reader.clone(), host.metrics.http.clone(), tasks.clone(), stop.clone());
+        let (logins, cluster_info) = Default::default();
+        Context { host, agent, cluster, reader, blocking, logins, cluster_info, tasks, stop }
     }
 
-    pub(crate) fn contact(&self) -> Contact {
+    pub(crate) fn leader_contact(&self) -> Contact {
         self.cluster.consensus.contact()
     }
 
     /// Returns 200 with a list that may be long.
-    pub(crate) async fn listed<T: serde::Serialize>(
+    pub(crate) async fn list_response<T: serde::Serialize>(
         &self,
         request: &ApiRequest<'_>,
         list: impl FnOnce() -> Result<Vec<T>, ApiError> + Send + 'static,
     ) -> ApiResult {
         let write = move || list().map(|list| serde_json::to_vec(&list).expect("wire types have string keys only"));
-        request.written(&self.reader.large.workers, write).await
+        request.large_json(&self.reader.large_responses.workers, write).await
     }
 
     /// Returns permission to read with the consistency that the request asks for.
     pub(crate) async fn permit(&self, options: ReadOptions) -> Result<ReadPermit, ApiError> {
-        let consistency = options.consistency(self.host.config.default_consistency, || self.contact());
+        let consistency = options.consistency(self.host.config.default_consistency, || self.leader_contact());
         Ok(self.cluster.consensus.permit(consistency).await?)
     }
 
@@ -230,13 +243,13 @@ impl Context {
     }
 
     /// Returns the redirect if the client has to send a write to the leader itself, or `None` if this node may propose or forward it.
-    pub(crate) fn send_elsewhere(&self, request: &ApiRequest<'_>) -> Result<Option<Response<Body>>, ApiError> {
-        let asked = headers::says(request.headers, name::LEADER_REDIRECT, "1")
+    pub(crate) fn leader_redirect(&self, request: &ApiRequest<'_>) -> Result<Option<Response<Body>>, ApiError> {
+        let requested = headers::has_value(request.headers, name::LEADER_REDIRECT, "1")
             || request.query.first("leader_redirect") == Some(b"1");
-        let how = if asked { NonLeaderWrites::Redirect } else { self.host.config.non_leader_writes };
+        let how = if requested { NonLeaderWrites::Redirect } else { self.host.config.non_leader_writes };
         // The clients of an agent cannot reach the leader.
         let is_of_agent = request.client.agent().is_some();
-        if how == NonLeaderWrites::Forward || is_of_agent || self.contact().is_leader {
+        if how == NonLeaderWrites::Forward || is_of_agent || self.leader_contact().is_leader {
             return Ok(None);
         }
         let Some(leader) = self.cluster.consensus.leader() else {
@@ -255,7 +268,7 @@ impl Context {
             NonLeaderWrites::Redirect => {
                 let path = request.uri.path_and_query().map_or("/", |path| path.as_str());
                 let location = format!("{}{path}", info.http.trim_end_matches('/'));
-                let mut response = headers::response(status::AT_LEADER, Body::EMPTY);
+                let mut response = headers::response(status::REDIRECT_TO_LEADER, Body::EMPTY);
                 response.headers_mut().insert(LOCATION, headers::text_value(&location));
                 headers::leader(response.headers_mut(), &info.name, &info.http);
                 Ok(Some(response))
@@ -265,12 +278,15 @@ impl Context {
 
     pub(crate) fn value_limit(&self) -> Limit {
         Limit {
-            bytes_max: self.host.limits.now().value_bytes_max,
+            bytes_max: self.host.limits.current().value_bytes_max,
             advice: "Raise `http.value_bytes_max` to accept it.",
         }
     }
 
     pub(crate) fn txn_limit(&self) -> Limit {
-        Limit { bytes_max: self.host.limits.now().txn_bytes_max, advice: "Raise `http.txn_bytes_max` to accept it." }
+        Limit {
+            bytes_max: self.host.limits.current().txn_bytes_max,
+            advice: "Raise `http.txn_bytes_max` to accept it.",
+        }
     }
 }

@@ -15,12 +15,12 @@ mod filter;
 mod forward;
 mod limits;
 mod local_view;
+mod permissions;
 mod pipeline;
 mod protocol;
 mod proxy;
 mod read;
 mod remote_view;
-mod rights;
 mod route;
 mod router;
 mod routes;
@@ -30,11 +30,11 @@ mod validity;
 mod waiter;
 
 pub use config::{
-    AgentParts, Cluster, DefaultTokenError, Host, HttpConfig, HttpsConfig, Listening, NonLeaderWrites, WaitingNode,
+    AgentParts, Cluster, DefaultTokenError, Host, HttpConfig, HttpsConfig, ListenSocket, NonLeaderWrites, WaitingNode,
 };
 pub use limits::{HttpLimits, LiveLimits};
 pub use protocol::client::PortKind;
 pub use proxy::pending::PendingChanges;
-pub use route::{Acl, Errors, Method, Param, Pattern, Reads, RequestBody, Route, Writes};
+pub use route::{Acl, ErrorFormat, Method, Param, Pattern, ReadParams, RequestBody, Route, Writes};
 pub use router::ROUTES;
 pub use server::{AdminSocketError, Joined, Listeners, TlsPort, bind_admin_socket, serve, serve_agent};

@@ -4,15 +4,15 @@ use crate::acl::Guard;
 use crate::go_format::object;
 use crate::http::context::{AgentNode, ApiRequest};
 use crate::http::forward::no_leader;
-use crate::http::local_view::members::{described, require_failed, with_agent};
-use crate::http::local_view::rights::RightsChecker;
+use crate::http::local_view::members::{agent_member, agent_self, require_failed};
+use crate::http::local_view::permissions::PermissionChecker;
+use crate::http::permissions::{self, only_for_administrators, required_permission};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Upload};
-use crate::http::rights::{self, only_for_administrators, right};
 use crate::http::route::Route;
 use crate::http::routes::cluster::membership::{NODE_LIMIT, removed_agent};
-use crate::http::servers::{AgentContext, Answer, HostChange, Servers, Sought};
+use crate::http::servers::{AgentContext, ApiFuture, HostChange, Servers, ServiceOrCheck};
 use crate::upstream;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
@@ -31,15 +31,15 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 /// Reports of checks use permissions up to this age, because clients report often.
-const RIGHTS_AGE_MAX: Duration = Duration::from_secs(30);
+const PERMISSIONS_AGE_MAX: Duration = Duration::from_secs(30);
 /// A change that has to wait is judged within this time.
-const JUDGED_WITHIN: Duration = Duration::from_secs(1);
+const AUTHORIZE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A reload only applies files that an administrator has written, so it is open wherever the servers let every client administer.
-const RELOAD: &str = "/v1/agent/reload";
+const RELOAD_PATH: &str = "/v1/agent/reload";
 
 impl AgentNode {
     /// Returns the parts for handlers of requests about this host.
-    pub(crate) fn of_agent(&self) -> AgentContext<'_> {
+    pub(crate) fn agent_context(&self) -> AgentContext<'_> {
         let AgentNode { host, agent, workers, stop, .. } = self;
         AgentContext { host, agent, servers: self, workers, stop }
     }
@@ -47,39 +47,43 @@ impl AgentNode {
     /// Refuses a client that lacks the permission for the route as a whole. If the permission depends on names, the handler checks it.
     /// Without access control, only administrators of this host may control it, because nothing else distinguishes them from other clients.
     pub(crate) async fn admit(&self, route: &Route, request: &ApiRequest<'_>) -> Result<(), ApiError> {
-        let Some((resource, level)) = right(route.acl) else { return Ok(()) };
+        let Some((resource, level)) = required_permission(route.acl) else { return Ok(()) };
         let guard = self.guard(request, Duration::ZERO).await?;
         let name = if resource == Resource::Agent { request.node_name } else { "" };
         if level == Level::Write && !matches!(request.client, Client::Local(_)) {
-            if guard.is_open() {
-                if route.template() == RELOAD && self.administration(request).await? == Administration::Everyone {
+            if guard.allows_all() {
+                if route.template() == RELOAD_PATH && self.administration(request).await? == Administration::Everyone {
                     return Ok(());
                 }
                 return Err(only_for_administrators(&self.host, "do this", "; or switch access control on"));
             }
-            return Ok(guard.insist(resource, name.as_bytes(), level)?);
+            return Ok(guard.enforce(resource, name.as_bytes(), level)?);
         }
         Ok(guard.require(resource, name.as_bytes(), level)?)
     }
 
     async fn administration(&self, request: &ApiRequest<'_>) -> Result<Administration, ApiError> {
-        let response = self.ask(request, Method::GET, "/v1/acl/mode", Bytes::new()).await?;
-        Ok(parsed::<ModeResponse>(&succeeded(response)?)?.administration)
+        let response = self.call_server(request, Method::GET, "/v1/acl/mode", Bytes::new()).await?;
+        Ok(parsed::<ModeResponse>(&error_for_status(response)?)?.administration)
     }
 
     /// Returns what the client may do. `age_max`: how old the response of a server may be.
     async fn guard(&self, request: &ApiRequest<'_>, age_max: Duration) -> Result<Guard, ApiError> {
         if matches!(request.client, Client::Local(_)) {
-            return Ok(Guard::OPEN);
+            return Ok(Guard::ALLOW_ALL);
         }
-        let rights = self.rights_of(request, age_max).await?;
-        Ok(Guard::on_agent(&rights, &self.rights.refusals, self.host.clock))
+        let permissions = self.permissions_of(request, age_max).await?;
+        Ok(Guard::on_agent(&permissions, &self.permissions.refusals, self.host.clock))
     }
 
     /// Checks whether the client may make these changes later. Returns `false` if this host learns neither the permissions of the client
     /// nor its own rows soon, because no server answers.
-    pub(crate) async fn judge(&self, request: &ApiRequest<'_>, changes: &[HostChange<'_>]) -> Result<bool, ApiError> {
-        match timeout(JUDGED_WITHIN, self.check(request, RIGHTS_AGE_MAX, changes)).await {
+    pub(crate) async fn authorize_pending(
+        &self,
+        request: &ApiRequest<'_>,
+        changes: &[HostChange<'_>],
+    ) -> Result<bool, ApiError> {
+        match timeout(AUTHORIZE_TIMEOUT, self.check_permissions(request, PERMISSIONS_AGE_MAX, changes)).await {
             Ok(Ok(())) => Ok(true),
             Ok(Err(error)) if !error.may_succeed_later() => Err(error),
             Ok(Err(_)) | Err(_) => Ok(false),
@@ -87,50 +91,54 @@ impl AgentNode {
     }
 
     /// Refuses a client that lacks a permission for one of these changes. `age_max`: as for [`AgentNode::guard`].
-    async fn check(
+    async fn check_permissions(
         &self,
         request: &ApiRequest<'_>,
         age_max: Duration,
         changes: &[HostChange<'_>],
     ) -> Result<(), ApiError> {
         let guard = self.guard(request, age_max).await?;
-        if guard.is_open() {
+        if guard.allows_all() {
             return Ok(());
         }
-        RightsChecker { guard, rows: self.rows().await?, host: &self.host.node_name }.check(changes)
+        PermissionChecker { guard, rows: self.rows().await?, host: &self.host.node_name }.check(changes)
     }
 
     /// Returns the permissions of the token in the request. While no server answers, the last known ones count.
-    async fn rights_of(&self, request: &ApiRequest<'_>, age_max: Duration) -> Result<Arc<AgentPermissions>, ApiError> {
-        let who = rights::who(request.client, &request.query, request.headers);
+    async fn permissions_of(
+        &self,
+        request: &ApiRequest<'_>,
+        age_max: Duration,
+    ) -> Result<Arc<AgentPermissions>, ApiError> {
+        let who = permissions::principal(request.client, &request.query, request.headers);
         // Read before the request is sent, because clients may lose permissions in the meantime.
         let revoked = self.upstream.revoked();
-        let known = self.rights.of(who, revoked, self.host.clock.wall().as_millis());
-        if let Some((rights, age)) = &known
+        let known = self.permissions.get(who, revoked, self.host.clock.wall().as_millis());
+        if let Some((permissions, age)) = &known
             && (*age <= age_max || self.upstream.is_cut_off())
         {
-            return Ok(Arc::clone(rights));
+            return Ok(Arc::clone(permissions));
         }
         let began = Instant::now();
-        let answer = self.ask(request, Method::GET, "/v1/internal/agent/rights", Bytes::new()).await;
-        match answer {
-            Ok(answer) if answer.status() == StatusCode::OK => {
-                let rights = Arc::new(parsed::<AgentPermissions>(&answer)?);
-                self.rights.keep(who, Arc::clone(&rights), revoked);
-                Ok(rights)
+        let response = self.call_server(request, Method::GET, "/v1/internal/agent/rights", Bytes::new()).await;
+        match response {
+            Ok(response) if response.status() == StatusCode::OK => {
+                let permissions = Arc::new(parsed::<AgentPermissions>(&response)?);
+                self.permissions.insert(who, Arc::clone(&permissions), revoked);
+                Ok(permissions)
             }
-            Ok(answer) if answer.status() == StatusCode::FORBIDDEN => {
-                self.rights.forget(who);
+            Ok(response) if response.status() == StatusCode::FORBIDDEN => {
+                self.permissions.remove(who);
                 Err(ApiError::UnknownToken)
             }
             // A busy server has not judged the token, which may have been deleted since.
             Ok(_) if !self.upstream.is_cut_off() => Err(no_leader(began.elapsed())),
-            Ok(_) | Err(_) => known.map(|(rights, _)| rights).ok_or_else(|| no_leader(began.elapsed())),
+            Ok(_) | Err(_) => known.map(|(permissions, _)| permissions).ok_or_else(|| no_leader(began.elapsed())),
         }
     }
 
     /// Sends a request of this host to a server, with the token of the client. Does not wait if no server answers.
-    async fn ask(
+    async fn call_server(
         &self,
         request: &ApiRequest<'_>,
         method: Method,
@@ -139,13 +147,13 @@ impl AgentNode {
     ) -> Result<Response<Bytes>, ApiError> {
         let question = upstream::request(method, path, body);
         let mut question = question.map_err(|too_long| ApiError::bad_request(too_long.to_string()))?;
-        if let Some(token) = rights::token(&request.query, request.headers) {
+        if let Some(token) = permissions::token(&request.query, request.headers) {
             let token = HeaderValue::from_bytes(token).map_err(|_invalid| ApiError::UnknownToken)?;
             question.headers_mut().insert(TOKEN, token);
         }
         let began = Instant::now();
-        let answer = self.upstream.holding(Duration::ZERO).ask(question).await;
-        answer.map_err(|_no_answer| no_leader(began.elapsed()))
+        let response = self.upstream.with_wait(Duration::ZERO).call(question).await;
+        response.map_err(|_no_response| no_leader(began.elapsed()))
     }
 
     /// Returns the rows of this host.
@@ -156,16 +164,16 @@ impl AgentNode {
     async fn description(&self) -> Result<AgentSelf, ApiError> {
         let rows = self.rows().await?;
         let node = rows.node()?.map(|row| row.value).unwrap_or_default();
-        let member = with_agent(&self.host.node_name, &node, &self.host.datacenter.name());
+        let member = agent_member(&self.host.node_name, &node, &self.host.datacenter.name());
         let server = BTreeMap::from([("server".to_owned(), "false".to_owned())]);
         let stats = BTreeMap::from([("consul".to_owned(), server)]);
-        Ok(described(&self.host, false, member, stats, &node))
+        Ok(agent_self(&self.host, false, member, stats, &node))
     }
 
     /// Removes this host from the cluster. Its process stops when it learns of that.
     pub(crate) async fn leave(&self, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
         let text = upload::read(body, NODE_LIMIT).await?;
-        let MembershipRequest { node, .. } = object::read_own(&text)
+        let MembershipRequest { node, .. } = object::read_native(&text)
             .map_err(|why| ApiError::bad_request(format!("membership request: {why}; send it without a node")))?;
         let name = &self.host.node_name;
         if node.is_some_and(|node| node != *name) {
@@ -173,53 +181,57 @@ impl AgentNode {
             return Err(ApiError::conflict(text));
         }
         self.remove(request, None).await?;
-        Ok(request.serialized(&removed_agent(name.clone())))
+        Ok(request.respond_json(&removed_agent(name.clone())))
     }
 }
 
 impl Servers for AgentNode {
-    fn known_rights<'a>(&'a self, request: &'a ApiRequest<'a>) -> Answer<'a, Guard> {
-        Box::pin(self.guard(request, RIGHTS_AGE_MAX))
+    fn cached_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard> {
+        Box::pin(self.guard(request, PERMISSIONS_AGE_MAX))
     }
 
-    fn rights<'a>(&'a self, request: &'a ApiRequest<'a>) -> Answer<'a, Guard> {
+    fn permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard> {
         Box::pin(self.guard(request, Duration::ZERO))
     }
 
-    fn has_access_control<'a>(&'a self, request: &'a ApiRequest<'a>) -> Answer<'a, bool> {
-        Box::pin(async move { Ok(!self.rights_of(request, RIGHTS_AGE_MAX).await?.open) })
+    fn has_access_control<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, bool> {
+        Box::pin(async move { Ok(!self.permissions_of(request, PERMISSIONS_AGE_MAX).await?.open) })
     }
 
-    fn allow<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> Answer<'a, ()> {
+    fn authorize_changes<'a>(
+        &'a self,
+        request: &'a ApiRequest<'a>,
+        changes: &'a [HostChange<'a>],
+    ) -> ApiFuture<'a, ()> {
         let is_report = changes.iter().all(|change| change.is_report());
-        Box::pin(self.check(request, if is_report { RIGHTS_AGE_MAX } else { Duration::ZERO }, changes))
+        Box::pin(self.check_permissions(request, if is_report { PERMISSIONS_AGE_MAX } else { Duration::ZERO }, changes))
     }
 
-    fn refuse_elsewhere<'a>(&'a self, request: &'a ApiRequest<'a>, sought: Sought<'a>) -> Answer<'a, ()> {
+    fn refuse_other_host<'a>(&'a self, request: &'a ApiRequest<'a>, sought: ServiceOrCheck<'a>) -> ApiFuture<'a, ()> {
         Box::pin(async move {
-            let (what, id) = sought.parts();
+            let (what, id) = sought.kind_and_id();
             // No service or check has such an id, and the path of the request has a maximum length.
             if id.len() > NAME_BYTES_MAX {
                 return Ok(());
             }
             let id = utf8_percent_encode(id, NON_ALPHANUMERIC);
             let path = format!("/v1/internal/agent/elsewhere?{what}={id}");
-            succeeded(self.ask(request, Method::GET, &path, Bytes::new()).await?).map(drop)
+            error_for_status(self.call_server(request, Method::GET, &path, Bytes::new()).await?).map(drop)
         })
     }
 
-    fn describe(&self) -> Answer<'_, AgentSelf> {
+    fn describe(&self) -> ApiFuture<'_, AgentSelf> {
         Box::pin(self.description())
     }
 
-    fn members<'a>(&'a self, request: &'a ApiRequest<'a>) -> Answer<'a, Vec<AgentMember>> {
+    fn members<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Vec<AgentMember>> {
         Box::pin(async move {
-            let answer = self.ask(request, Method::GET, "/v1/internal/agent/members", Bytes::new()).await?;
-            parsed(&succeeded(answer)?)
+            let response = self.call_server(request, Method::GET, "/v1/internal/agent/members", Bytes::new()).await?;
+            parsed(&error_for_status(response)?)
         })
     }
 
-    fn remove<'a>(&'a self, request: &'a ApiRequest<'a>, member: Option<&'a str>) -> Answer<'a, ()> {
+    fn remove<'a>(&'a self, request: &'a ApiRequest<'a>, member: Option<&'a str>) -> ApiFuture<'a, ()> {
         Box::pin(async move {
             let (path, body) = match member {
                 Some(name) => {
@@ -231,32 +243,32 @@ impl Servers for AgentNode {
                 None => ("/v1/internal/agent/leave", Vec::new()),
             };
             // This host may learn that it was removed before the response arrives.
-            self.leaves.store(member.is_none(), Ordering::Relaxed);
-            let answer = self.ask(request, Method::POST, path, body.into()).await.and_then(succeeded);
-            self.leaves.store(member.is_none() && answer.is_ok(), Ordering::Relaxed);
-            answer.map(drop)
+            self.is_leaving.store(member.is_none(), Ordering::Relaxed);
+            let response = self.call_server(request, Method::POST, path, body.into()).await.and_then(error_for_status);
+            self.is_leaving.store(member.is_none() && response.is_ok(), Ordering::Relaxed);
+            response.map(drop)
         })
     }
 
     /// Servers have the metrics of the cluster.
-    fn renew_metrics(&self) {}
+    fn update_metrics(&self) {}
 }
 
 /// Returns the response of a server, or its error.
-fn succeeded(answer: Response<Bytes>) -> Result<Response<Bytes>, ApiError> {
-    if answer.status().is_success() {
-        return Ok(answer);
+fn error_for_status(response: Response<Bytes>) -> Result<Response<Bytes>, ApiError> {
+    if response.status().is_success() {
+        return Ok(response);
     }
     // Routes about the cluster return errors as JSON, and all others as text.
-    let text = match parsed::<ErrorResponse>(&answer) {
+    let text = match parsed::<ErrorResponse>(&response) {
         Ok(ErrorResponse { error }) => error,
-        Err(_) => String::from_utf8_lossy(answer.body()).into_owned(),
+        Err(_) => String::from_utf8_lossy(response.body()).into_owned(),
     };
-    Err(match answer.status() {
-        StatusCode::NOT_FOUND => ApiError::absent(text),
+    Err(match response.status() {
+        StatusCode::NOT_FOUND => ApiError::not_found(text),
         StatusCode::FORBIDDEN => {
             let missing =
-                answer.headers().get(MISSING_PERMISSION).and_then(|right| right.to_str().ok()).map(str::to_owned);
+                response.headers().get(MISSING_PERMISSION).and_then(|right| right.to_str().ok()).map(str::to_owned);
             ApiError::DeniedByServer { text, missing }
         }
         StatusCode::CONFLICT => ApiError::conflict(text),
@@ -264,6 +276,6 @@ fn succeeded(answer: Response<Bytes>) -> Result<Response<Bytes>, ApiError> {
     })
 }
 
-fn parsed<T: DeserializeOwned>(answer: &Response<Bytes>) -> Result<T, ApiError> {
-    serde_json::from_slice(answer.body()).map_err(|error| ApiError::Unexpected { what: error.to_string() })
+fn parsed<T: DeserializeOwned>(response: &Response<Bytes>) -> Result<T, ApiError> {
+    serde_json::from_slice(response.body()).map_err(|error| ApiError::Unexpected { what: error.to_string() })
 }

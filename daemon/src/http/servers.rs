@@ -29,38 +29,39 @@ pub(crate) struct AgentContext<'c> {
 }
 
 /// The response of a server, or an error for the client.
-pub(crate) type Answer<'a, T> = BoxFuture<'a, Result<T, ApiError>>;
+pub(crate) type ApiFuture<'a, T> = BoxFuture<'a, Result<T, ApiError>>;
 
 /// The requests of a host to the servers of its cluster. A member answers them itself (`local_view`), and an agent asks one
 /// (`remote_view`).
 pub(crate) trait Servers: Send + Sync {
     /// Returns the permissions of the client, as far as this host knows them.
-    fn known_rights<'a>(&'a self, request: &'a ApiRequest<'a>) -> Answer<'a, Guard>;
+    fn cached_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard>;
 
     /// Returns the permissions of the client, including every change of permissions that was acknowledged before this request.
-    fn rights<'a>(&'a self, request: &'a ApiRequest<'a>) -> Answer<'a, Guard>;
+    fn permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard>;
 
     /// Returns whether the cluster checks the permissions of clients.
-    fn has_access_control<'a>(&'a self, request: &'a ApiRequest<'a>) -> Answer<'a, bool>;
+    fn has_access_control<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, bool>;
 
     /// Checks whether the client may make all these changes on this host. Before a registration, waits until the catalog has the host.
-    fn allow<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> Answer<'a, ()>;
+    fn authorize_changes<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>])
+    -> ApiFuture<'a, ()>;
 
     /// Returns an error that names the hosts which have this service or check, if there are any besides this host.
-    fn refuse_elsewhere<'a>(&'a self, request: &'a ApiRequest<'a>, sought: Sought<'a>) -> Answer<'a, ()>;
+    fn refuse_other_host<'a>(&'a self, request: &'a ApiRequest<'a>, target: ServiceOrCheck<'a>) -> ApiFuture<'a, ()>;
 
     /// Describes this host as Consul's agent describes itself.
-    fn describe(&self) -> Answer<'_, AgentSelf>;
+    fn describe(&self) -> ApiFuture<'_, AgentSelf>;
 
     /// Returns every member of the cluster, and every agent. An agent only learns of those that the client may
     /// see.
-    fn members<'a>(&'a self, request: &'a ApiRequest<'a>) -> Answer<'a, Vec<AgentMember>>;
+    fn members<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Vec<AgentMember>>;
 
     /// Removes the failed member or silent agent with this name from the cluster, or this host if `member` is `None`.
-    fn remove<'a>(&'a self, request: &'a ApiRequest<'a>, member: Option<&'a str>) -> Answer<'a, ()>;
+    fn remove<'a>(&'a self, request: &'a ApiRequest<'a>, member: Option<&'a str>) -> ApiFuture<'a, ()>;
 
     /// Updates the metrics of the cluster before they are read.
-    fn renew_metrics(&self);
+    fn update_metrics(&self);
 }
 
 /// A change of this host.
@@ -89,17 +90,17 @@ impl HostChange<'_> {
 
 /// The service or check that the client names, by id.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Sought<'i> {
+pub(crate) enum ServiceOrCheck<'i> {
     Service(&'i str),
     Check(&'i str),
 }
 
-impl<'i> Sought<'i> {
+impl<'i> ServiceOrCheck<'i> {
     /// Returns the word for it, and its id.
-    pub(crate) fn parts(self) -> (&'static str, &'i str) {
+    pub(crate) fn kind_and_id(self) -> (&'static str, &'i str) {
         match self {
-            Sought::Service(id) => ("service", id),
-            Sought::Check(id) => ("check", id),
+            ServiceOrCheck::Service(id) => ("service", id),
+            ServiceOrCheck::Check(id) => ("check", id),
         }
     }
 }

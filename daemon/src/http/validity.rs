@@ -9,31 +9,31 @@ use std::time::Duration;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Validity {
     /// The index of the state from which the response was read. The client may have lost permissions after it.
-    pub(crate) state: Index,
+    pub(crate) state_index: Index,
     /// How long the client's token is still valid; `None`: it does not expire.
-    pub(crate) left: Option<Duration>,
+    pub(crate) token_ttl: Option<Duration>,
 }
 
 impl Validity {
     /// Adds the headers to a response.
-    pub(crate) fn put(self, headers: &mut HeaderMap) {
-        headers.insert(name::STATE, HeaderValue::from(self.state.get()));
-        if let Some(left) = self.left {
+    pub(crate) fn write_headers(self, headers: &mut HeaderMap) {
+        headers.insert(name::STATE_INDEX, HeaderValue::from(self.state_index.get()));
+        if let Some(left) = self.token_ttl {
             headers.insert(name::VALID_FOR, HeaderValue::from(millis(left)));
         }
     }
 
     /// Reads the headers of a response. Returns `None` if the response must not be cached.
-    pub(crate) fn of(headers: &HeaderMap) -> Option<Validity> {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Option<Validity> {
         let number = |name: HeaderName| headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
-        let state = Index::new(number(name::STATE)?);
-        Some(Validity { state, left: number(name::VALID_FOR).map(Duration::from_millis) })
+        let state_index = Index::new(number(name::STATE_INDEX)?);
+        Some(Validity { state_index, token_ttl: number(name::VALID_FOR).map(Duration::from_millis) })
     }
 
     /// Returns whether the client may still have the response. `revoked`: the index of the newest change that took permissions from
     /// clients.
-    pub(crate) fn holds(self, revoked: Index, age: Duration) -> bool {
-        self.state >= revoked && self.left.is_none_or(|left| age < left)
+    pub(crate) fn is_valid(self, revoked: Index, age: Duration) -> bool {
+        self.state_index >= revoked && self.token_ttl.is_none_or(|left| age < left)
     }
 }
 
@@ -42,16 +42,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_holds_until_clients_lose_rights_or_its_token_expires() {
+    fn a_response_is_valid_until_permissions_are_revoked_or_its_token_expires() {
         let second = Duration::from_secs(1);
-        for left in [None, Some(3 * second)] {
+        for token_ttl in [None, Some(3 * second)] {
             let mut headers = HeaderMap::new();
-            assert_eq!(Validity::of(&headers), None);
-            Validity { state: Index::new(5), left }.put(&mut headers);
-            let validity = Validity::of(&headers).unwrap();
-            assert_eq!(validity, Validity { state: Index::new(5), left });
-            assert!(validity.holds(Index::new(5), 2 * second) && !validity.holds(Index::new(6), 2 * second));
-            assert_eq!(validity.holds(Index::new(5), 3 * second), left.is_none());
+            assert_eq!(Validity::from_headers(&headers), None);
+            Validity { state_index: Index::new(5), token_ttl }.write_headers(&mut headers);
+            let validity = Validity::from_headers(&headers).unwrap();
+            assert_eq!(validity, Validity { state_index: Index::new(5), token_ttl });
+            assert!(validity.is_valid(Index::new(5), 2 * second) && !validity.is_valid(Index::new(6), 2 * second));
+            assert_eq!(validity.is_valid(Index::new(5), 3 * second), token_ttl.is_none());
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Nodes that have the sealing key of that time keep the old signing keys. Otherwise new keys are made, and tokens that the old keys signed
 //! are still accepted.
 
-use super::keys::{Fresh, Key, KeySet, Stage};
+use super::keys::{Key, KeySet, NewKey, Stage};
 use super::records::{TENANTS, client_record, clients_in, damaged, keys_record};
 use super::signer::purpose;
 use super::tenants::{Tenant, Tenants};
@@ -18,7 +18,7 @@ fn archived(view: &View) -> Result<Tenants, StateError> {
 
 impl Issuer {
     /// Returns the tenants of an archive that this cluster does not know. A tenant that was deleted here stays deleted.
-    pub fn missing(&self, archive: &Store) -> Result<Vec<Tenant>, StateError> {
+    pub fn missing_tenants(&self, archive: &Store) -> Result<Vec<Tenant>, StateError> {
         let archived = archived(&archive.view()?)?;
         let known = self.inner.records.tenants()?;
         Ok(archived.list.into_iter().filter(|tenant| known.with(tenant.clone()).is_ok()).collect())
@@ -27,16 +27,16 @@ impl Issuer {
     /// Returns whether this cluster can have tenants: it can seal private keys, and its upgrade is finalized.
     pub fn can_have_tenants(&self) -> Result<bool, StateError> {
         let version = self.inner.consensus.cluster_version()?;
-        Ok(self.inner.signer.vault().is_ok() && version >= VERSION_OF_SESSIONS)
+        Ok(self.inner.signer.sealer().is_ok() && version >= VERSION_OF_SESSIONS)
     }
 
     /// Adds these tenants with their clients, whose secrets stay valid. Returns how many were added.
-    pub async fn bring_back(
+    pub async fn restore_tenants(
         &self,
         missing: &[Tenant],
         (archive, cluster_id): (&Store, [u8; 16]),
     ) -> Result<u64, IssuerError> {
-        let mut brought = 0;
+        let mut cert_files = 0;
         for tenant in missing {
             let name = &tenant.name;
             let (old, clients) = {
@@ -57,9 +57,9 @@ impl Issuer {
                 clients = clients.len(),
                 "a tenant of the archive was restored and issues tokens again"
             );
-            brought += 1;
+            cert_files += 1;
         }
-        Ok(brought)
+        Ok(cert_files)
     }
 
     /// Returns the same keys, sealed with a data key of this cluster; or adds new keys if the old ones cannot be opened.
@@ -69,7 +69,7 @@ impl Issuer {
         old: &KeySet,
         (archive, cluster_id): (&Store, [u8; 16]),
     ) -> Result<KeySet, IssuerError> {
-        let vault = self.inner.signer.vault()?;
+        let vault = self.inner.signer.sealer()?;
         let mut keys = Vec::new();
         for key in old.keys() {
             let purpose = purpose(tenant, &key.modulus);
@@ -89,7 +89,7 @@ impl Issuer {
                         why,
                         "the signing keys of the archive cannot be decrypted here; new ones are created"
                     );
-                    let fresh: [Fresh; 2] =
+                    let fresh: [NewKey; 2] =
                         [self.inner.signer.fresh_key(tenant).await?, self.inner.signer.fresh_key(tenant).await?];
                     return Ok(old.replaced(fresh, self.now_ms()));
                 }

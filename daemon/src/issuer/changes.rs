@@ -2,7 +2,7 @@
 
 use super::clients::{CLIENTS_MAX, Client, Secret};
 use super::records::{client_record, clients_in, damaged, keys_record, no_client, no_tenant};
-use super::tenants::{LIFE_DEFAULT, Tenant, Tenants};
+use super::tenants::{TOKEN_TTL_DEFAULT, Tenant, Tenants};
 use super::{Issuer, IssuerError, Rotation};
 use konsul_state::View;
 use std::time::Duration;
@@ -13,7 +13,7 @@ pub struct NewTenant<'t> {
     pub name: &'t str,
     pub issuer: &'t str,
     /// How long its tokens are valid; `None`: the default.
-    pub life: Option<Duration>,
+    pub lifetime: Option<Duration>,
     /// Host names by which clients reach the API.
     pub own_hosts: &'t [String],
 }
@@ -40,12 +40,13 @@ impl ClientChange {
 impl Issuer {
     /// Adds a tenant and generates its keys.
     pub async fn create_tenant(&self, new: &NewTenant<'_>) -> Result<(), IssuerError> {
-        self.inner.signer.vault()?;
-        let (life, now_ms) = (new.life.unwrap_or(LIFE_DEFAULT), self.now_ms());
-        let tenant = Tenant::new(new.name, new.issuer, life, now_ms, new.own_hosts).map_err(IssuerError::Invalid)?;
+        self.inner.signer.sealer()?;
+        let (lifetime, now_ms) = (new.lifetime.unwrap_or(TOKEN_TTL_DEFAULT), self.now_ms());
+        let tenant =
+            Tenant::new(new.name, new.issuer, lifetime, now_ms, new.own_hosts).map_err(IssuerError::Invalid)?;
         let with = |tenants: &Tenants| tenants.with(tenant.clone()).map_err(IssuerError::Conflict);
         {
-            let view = self.inner.records.fresh().await?;
+            let view = self.inner.records.consistent_view().await?;
             with(&*self.inner.records.tenants_in(&view)?)?;
         }
         // The keys are written before the tenant, so that no reader finds a tenant without keys.
@@ -54,10 +55,10 @@ impl Issuer {
     }
 
     /// Sets how long tokens of this tenant are valid. It applies to new tokens.
-    pub async fn set_life(&self, name: &str, life: Duration) -> Result<(), IssuerError> {
+    pub async fn set_lifetime(&self, name: &str, lifetime: Duration) -> Result<(), IssuerError> {
         let with_life = |tenants: &Tenants| {
             tenants.named(name).ok_or_else(|| no_tenant(name))?;
-            tenants.with_life(name, life).map_err(IssuerError::Invalid)
+            tenants.with_lifetime(name, lifetime).map_err(IssuerError::Invalid)
         };
         self.inner.records.change_tenants(with_life).await
     }
@@ -69,7 +70,7 @@ impl Issuer {
             tenants.without(name).map_err(IssuerError::Conflict)
         };
         let clients = {
-            let view = self.inner.records.fresh().await?;
+            let view = self.inner.records.consistent_view().await?;
             drop(without(&*self.inner.records.tenants_in(&view)?)?);
             clients_in(&view, name)?
         };

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_replaced_without_a_moment_in_which_none_is_valid() {
+    fn one_secret_stays_valid_during_a_rotation() {
         let secret = |byte| Secret { hash: [byte; 32], created_ms: 7 };
         let one = client().with_secret(secret(1)).unwrap();
         let two = one.with_secret(secret(2)).unwrap();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn records_survive_the_log_and_the_first_version_is_read_for_ever() {
+    fn records_round_trip_and_version_1_stays_readable() {
         let full = Client { scopes: vec!["s".to_owned()], ..client() };
         let full = full.with_secret(Secret { hash: [5; 32], created_ms: 8 }).unwrap();
         assert_eq!(Client::decode(&full.encode()), Ok(Some(full.clone())));

@@ -5,7 +5,7 @@
 
 use super::clients::Client;
 use super::keys::Key;
-use super::message::{Grant, GrantError, Issued, MemberAnswer, MemberRequest, ask_leader};
+use super::message::{Grant, GrantError, Issued, MemberRequest, MemberResponse, call_leader};
 use super::signer::SigningError;
 use super::tenants::Tenant;
 use super::{Issuer, IssuerError};
@@ -19,10 +19,10 @@ use std::time::Duration;
 use uuid::Uuid;
 
 /// How far `iat` is set back, so that a verifier whose clock is this much behind still accepts a new token.
-const BACKDATED: Duration = Duration::from_secs(30);
+const BACKDATE_MARGIN: Duration = Duration::from_secs(30);
 
 /// Delay before a wrong secret is answered, after many others. Each connection waits for its response, and their number is bounded.
-const LATE: Duration = Duration::from_secs(1);
+const THROTTLE_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Serialize)]
 struct Claims<'c> {
@@ -49,7 +49,7 @@ enum Audience<'c> {
 
 /// The checked request: the tenant, its signing key, and the scopes and audiences that the client may have.
 #[derive(Debug)]
-struct Allowed {
+struct CheckedGrant {
     tenant: Tenant,
     key: Key,
     scopes: Vec<String>,
@@ -82,19 +82,19 @@ impl Issuer {
         let origin = (from, format!("{}/{}", grant.tenant, grant.client));
         let attempts = || lock(&self.inner.attempts);
         let now = self.inner.clock.now();
-        let mut issued = self.issue_by_any(grant).await;
+        let mut issued = self.issue_or_forward(grant).await;
         if issued == Err(GrantError::Client) {
             let may_try = attempts().may_try(&origin, now);
             if may_try {
                 let what = origin.1.clone();
                 let is_slowed = attempts().failed(origin, now);
-                self.refused(from, what, is_slowed);
+                self.record_refusal(from, what, is_slowed);
             } else {
-                tokio::time::sleep(LATE).await;
+                tokio::time::sleep(THROTTLE_DELAY).await;
                 issued = Err(GrantError::TooMany);
             }
         }
-        self.inner.metrics.asked(match &issued {
+        self.inner.metrics.token_requests(match &issued {
             Ok(_) => IssuerMetric::Issued,
             Err(GrantError::Client) => IssuerMetric::Client,
             Err(GrantError::Scope(_)) => IssuerMetric::Scope,
@@ -107,7 +107,7 @@ impl Issuer {
     }
 
     /// Writes a line to the log for each of the first refusals, and an audit event once answers are delayed.
-    fn refused(&self, from: Option<IpAddr>, what: String, is_slowed: bool) {
+    fn record_refusal(&self, from: Option<IpAddr>, what: String, is_slowed: bool) {
         let from = from.map(|from| from.to_string()).unwrap_or_default();
         if is_slowed {
             let outcome = Outcome::Refused(
@@ -116,18 +116,18 @@ impl Issuer {
             let event = event::IDENTITY_REFUSED;
             self.inner.audit.event(Event { event, who: String::new(), from, what, outcome });
         } else {
-            self.inner.audit.not_logged_in(event::IDENTITY_REFUSED, &from, &what, &GrantError::Client.to_string());
+            self.inner.audit.login_failed(event::IDENTITY_REFUSED, &from, &what, &GrantError::Client.to_string());
         }
     }
 
-    async fn issue_by_any(&self, grant: &Grant) -> Result<Issued, GrantError> {
-        match self.issue_here(grant).await {
+    async fn issue_or_forward(&self, grant: &Grant) -> Result<Issued, GrantError> {
+        match self.issue_locally(grant).await {
             Ok(issued) => issued,
             Err(IssuerError::Sealing(_)) if !self.inner.consensus.contact().is_leader => {
-                match ask_leader(&self.inner.consensus, &MemberRequest::Issue(grant.clone())).await {
-                    Ok(MemberAnswer::Issued(issued)) => Ok(issued),
-                    Ok(MemberAnswer::NotIssued(why)) => Err(why),
-                    Ok(answer) => Err(GrantError::Unavailable(answer.why())),
+                match call_leader(&self.inner.consensus, &MemberRequest::Issue(grant.clone())).await {
+                    Ok(MemberResponse::Issued(issued)) => Ok(issued),
+                    Ok(MemberResponse::NotIssued(why)) => Err(why),
+                    Ok(response) => Err(GrantError::Unavailable(response.into_error_text())),
                     Err(error) => Err(unavailable(&error)),
                 }
             }
@@ -136,9 +136,9 @@ impl Issuer {
     }
 
     /// Issues a token on this node. The outer error means that this node could not check the client, or cannot sign.
-    pub(super) async fn issue_here(&self, grant: &Grant) -> Result<Result<Issued, GrantError>, IssuerError> {
-        let Allowed { tenant, key, scopes, audiences } = {
-            let view = self.inner.records.fresh().await?;
+    pub(super) async fn issue_locally(&self, grant: &Grant) -> Result<Result<Issued, GrantError>, IssuerError> {
+        let CheckedGrant { tenant, key, scopes, audiences } = {
+            let view = self.inner.records.consistent_view().await?;
             let tenant = match self.inner.records.tenant_in(&view, &grant.tenant) {
                 Err(IssuerError::Absent(_)) => return Ok(Err(GrantError::Client)),
                 found => found?,
@@ -152,27 +152,27 @@ impl Issuer {
             let Some(key) = keys.active().cloned() else {
                 return Ok(Err(unavailable(&SigningError::NoKey)));
             };
-            Allowed { tenant, key, scopes, audiences }
+            CheckedGrant { tenant, key, scopes, audiences }
         };
         let signing = match self.inner.signer.open(&tenant.name, &key) {
             Ok(signing) => signing,
             Err(SigningError::Sealed(error)) => return Err(IssuerError::Sealing(error)),
             Err(error) => return Ok(Err(unavailable(&error))),
         };
-        let (now_s, client, life) = (self.now_ms() / 1000, grant.client.clone(), tenant.life);
+        let (now_s, client, lifetime) = (self.now_ms() / 1000, grant.client.clone(), tenant.lifetime);
         let signed = self.inner.signer.threads.run(move || {
             let claims = Claims {
                 iss: &tenant.issuer,
                 sub: &client,
                 client_id: &client,
                 aud: if let [one] = audiences.as_slice() { Audience::One(one) } else { Audience::Several(&audiences) },
-                iat: now_s.saturating_sub(BACKDATED.as_secs()),
-                exp: now_s + life.as_secs(),
+                iat: now_s.saturating_sub(BACKDATE_MARGIN.as_secs()),
+                exp: now_s + lifetime.as_secs(),
                 jti: Uuid::new_v4().to_string(),
                 scope: scopes.join(" "),
                 scp: &scopes,
             };
-            signing.sign(&key.id(), &claims).map(|token| Issued { token, life, scopes: scopes.clone() })
+            signing.sign(&key.id(), &claims).map(|token| Issued { token, lifetime, scopes: scopes.clone() })
         });
         let signed = signed.await.ok_or(GrantError::Busy);
         Ok(signed.and_then(|signed| signed.map_err(|error| unavailable(&error))))
@@ -182,7 +182,7 @@ impl Issuer {
 #[cfg(test)]
 mod tests {
     use super::super::clients::Secret;
-    use super::super::keys::{Fresh, KeySet};
+    use super::super::keys::{KeySet, NewKey};
     use super::super::pair;
     use super::*;
 
@@ -217,15 +217,15 @@ mod tests {
 
     #[test]
     fn signatures_of_a_generated_key_are_verified_by_its_public_key() {
-        use crate::jwt::{self, Expected, PublicKeys};
+        use crate::jwt::{self, PublicKeys, Requirements};
         let pair = pair::generate().unwrap();
-        let fresh = Fresh { public: pair.public, sealed: Vec::new() };
+        let fresh = NewKey { public: pair.public, sealed: Vec::new() };
         let keys = KeySet::new(1, [fresh.clone(), fresh], 0);
         let signing = pair::open(&pair.secret).unwrap();
         let claims = serde_json::json!({ "iss": "https://i", "aud": "orders", "exp": 4_000_000_000_u64 });
         let token = signing.sign(&keys.active().unwrap().id(), &claims).unwrap();
         let public = PublicKeys::of_jwks(keys.published().as_bytes()).unwrap();
-        let expected = Expected { audiences: texts(&["orders"]), ..Expected::default() };
+        let expected = Requirements { audiences: texts(&["orders"]), ..Requirements::default() };
         assert_eq!(jwt::verify(&token, &public, &expected).unwrap()["iss"], "https://i");
     }
 }

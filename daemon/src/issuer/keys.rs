@@ -12,11 +12,11 @@ use std::time::Duration;
 
 const VERSION: u8 = 1;
 /// How long one key signs. The next key is published for as long before it signs.
-pub(super) const LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
+pub(super) const ROTATION_INTERVAL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// How long a retired key stays published: longer than any token is valid.
-const KNOWN_AFTER: Duration = Duration::from_secs(25 * 3600);
+const RETIRED_RETENTION: Duration = Duration::from_secs(25 * 3600);
 /// How long a new key is published before it may sign. Verifiers fetch the keys at least this often.
-const SPREAD: Duration = Duration::from_secs(3600);
+const PROPAGATION_DELAY: Duration = Duration::from_secs(3600);
 
 /// The stage in the life of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +49,7 @@ fields!(Key { number, stage, since_ms, modulus, exponent, sealed });
 
 /// A new key that is not part of a set yet: its public numbers and its sealed private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Fresh {
+pub(super) struct NewKey {
     pub(super) public: (Vec<u8>, Vec<u8>),
     pub(super) sealed: Vec<u8>,
 }
@@ -80,7 +80,7 @@ impl Key {
 
 impl KeySet {
     /// Creates the keys of a new tenant, or of one whose keys were stolen: the first key signs at once.
-    pub(super) fn new(first: u64, [active, next]: [Fresh; 2], now_ms: u64) -> KeySet {
+    pub(super) fn new(first: u64, [active, next]: [NewKey; 2], now_ms: u64) -> KeySet {
         KeySet(vec![key(first, Stage::Active, active, now_ms), key(first + 1, Stage::Next, next, now_ms)])
     }
 
@@ -104,15 +104,15 @@ impl KeySet {
     }
 
     /// Returns the keys after a rotation: the next key signs from now on, and `fresh` becomes the next key.
-    pub(super) fn rotated(&self, fresh: Fresh, now_ms: u64) -> KeySet {
+    pub(super) fn rotated(&self, fresh: NewKey, now_ms: u64) -> KeySet {
         let number = self.next_number();
-        let mut keys: Vec<Key> = self.0.iter().map(|key| key.moved_on(now_ms)).collect();
+        let mut keys: Vec<Key> = self.0.iter().map(|key| key.advanced(now_ms)).collect();
         keys.push(key(number, Stage::Next, fresh, now_ms));
         KeySet(keys)
     }
 
     /// Returns the keys after both were replaced because no node can open the old ones. Tokens that the old keys signed are still accepted.
-    pub(super) fn replaced(&self, fresh: [Fresh; 2], now_ms: u64) -> KeySet {
+    pub(super) fn replaced(&self, fresh: [NewKey; 2], now_ms: u64) -> KeySet {
         let mut keys: Vec<Key> = self.0.iter().map(|key| key.retired(now_ms)).collect();
         keys.extend(KeySet::new(self.next_number(), fresh, now_ms).0);
         KeySet(keys)
@@ -120,22 +120,22 @@ impl KeySet {
 
     /// Returns the keys without those whose tokens have all expired; `None`: no key is that old.
     pub(super) fn without_expired(&self, now_ms: u64) -> Option<KeySet> {
-        let is_kept = |key: &&Key| key.stage != Stage::Retired || key.age(now_ms) < KNOWN_AFTER;
+        let is_kept = |key: &&Key| key.stage != Stage::Retired || key.age(now_ms) < RETIRED_RETENTION;
         let kept: Vec<Key> = self.0.iter().filter(is_kept).cloned().collect();
         (kept.len() < self.0.len()).then_some(KeySet(kept))
     }
 
     /// Returns for how long the next rotation has been due.
     pub(super) fn overdue(&self, now_ms: u64) -> Option<Duration> {
-        self.active()?.age(now_ms).checked_sub(LIFE)
+        self.active()?.age(now_ms).checked_sub(ROTATION_INTERVAL)
     }
 
     /// Returns how long the next key must still wait, because verifiers may have fetched the keys before it was published.
-    pub(super) fn spreads_for(&self, now_ms: u64) -> Option<Duration> {
+    pub(super) fn propagation_left(&self, now_ms: u64) -> Option<Duration> {
         // Before the first rotation, verifiers have no older set of keys.
         let is_first = self.0.iter().all(|key| key.stage != Stage::Retired);
         let next = self.0.iter().find(|key| key.stage == Stage::Next).filter(|_| !is_first)?;
-        SPREAD.checked_sub(next.age(now_ms)).filter(|left| !left.is_zero())
+        PROPAGATION_DELAY.checked_sub(next.age(now_ms)).filter(|left| !left.is_zero())
     }
 
     /// Returns the key set that verifiers fetch (JWKS).
@@ -179,7 +179,7 @@ impl Key {
         }
     }
 
-    fn moved_on(&self, now_ms: u64) -> Key {
+    fn advanced(&self, now_ms: u64) -> Key {
         match self.stage {
             Stage::Next => Key { stage: Stage::Active, since_ms: now_ms, ..self.clone() },
             Stage::Active | Stage::Retired => self.retired(now_ms),
@@ -187,8 +187,8 @@ impl Key {
     }
 }
 
-fn key(number: u64, stage: Stage, fresh: Fresh, now_ms: u64) -> Key {
-    let Fresh { public: (modulus, exponent), sealed } = fresh;
+fn key(number: u64, stage: Stage, fresh: NewKey, now_ms: u64) -> Key {
+    let NewKey { public: (modulus, exponent), sealed } = fresh;
     Key { number, stage, since_ms: now_ms, modulus, exponent, sealed }
 }
 
@@ -199,8 +199,8 @@ mod tests {
 
     const DAY: u64 = 24 * 3600 * 1000;
 
-    fn fresh(byte: u8) -> Fresh {
-        Fresh { public: (vec![byte; 4], vec![1, 0, 1]), sealed: vec![byte, 9] }
+    fn fresh(byte: u8) -> NewKey {
+        NewKey { public: (vec![byte; 4], vec![1, 0, 1]), sealed: vec![byte, 9] }
     }
 
     fn stages(keys: &KeySet) -> Vec<(u64, Stage)> {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_is_known_a_whole_life_before_it_signs_and_a_day_after() {
+    fn a_key_is_published_one_rotation_before_it_signs_and_a_day_after() {
         let first = KeySet::new(1, [fresh(1), fresh(2)], DAY);
         assert_eq!(stages(&first), [(1, Stage::Active), (2, Stage::Next)]);
         assert_eq!((first.overdue(30 * DAY), first.overdue(31 * DAY)), (None, Some(Duration::ZERO)));
@@ -216,8 +216,8 @@ mod tests {
         assert_eq!(stages(&second), [(1, Stage::Retired), (2, Stage::Active), (3, Stage::Next)]);
         assert_eq!(second.keys()[0].sealed, b"", "what signs no more is not kept");
         assert_eq!(second.overdue(60 * DAY), None);
-        assert_eq!((first.spreads_for(DAY), second.spreads_for(32 * DAY)), (None, None));
-        assert_eq!(second.spreads_for(31 * DAY + 600_000), Some(Duration::from_secs(3000)));
+        assert_eq!((first.propagation_left(DAY), second.propagation_left(32 * DAY)), (None, None));
+        assert_eq!(second.propagation_left(31 * DAY + 600_000), Some(Duration::from_secs(3000)));
         assert_eq!(second.without_expired(32 * DAY), None);
         let third = second.without_expired(33 * DAY).unwrap();
         assert_eq!(stages(&third), [(2, Stage::Active), (3, Stage::Next)]);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn verifiers_see_public_numbers_only() {
+    fn the_jwks_contains_only_public_keys() {
         let set = KeySet::new(1, [fresh(1), fresh(2)], DAY);
         let shown: serde_json::Value = serde_json::from_str(&set.published()).unwrap();
         let first = &shown["keys"][0];
@@ -248,12 +248,12 @@ mod tests {
     fn the_name_of_a_key_is_its_thumbprint() {
         let n = "0vx7agoebGcQSuuPiLJXZptN9nndrQmbXEps2aiAFbWhM78LhWx4cbbfAAtVT86zwu1RK7aPFFxuhDR1L6tSoc_BJECPebWKRXjBZCiFV4n3oknjhMstn64tZ_2W-5JsGY4Hc5n9yBXArwl93lqt7_RN5w6Cf0h4QyQ5v-65YGjQR0_FDW2QvzqY368QQMicAtaSqzs8KJZgnYb9c7d0zgdAZHzu6qMQvRL5hajrn1n91CbOpbISD08qNLyrdkt-bFTWhAI4vMQFh6WeZu0fM4lFd2NcRwr3XPksINHaQ-G_xBniIqbw0Ls1jF44-csFCur-kEgU8awapJzKnqDKgw";
         let public = (URL_SAFE_NO_PAD.decode(n).unwrap(), vec![1, 0, 1]);
-        let key = key(1, Stage::Active, Fresh { public, sealed: Vec::new() }, 0);
+        let key = key(1, Stage::Active, NewKey { public, sealed: Vec::new() }, 0);
         assert_eq!(key.id(), "NzbLsXh8uDCcd-6MNwXF4W_7noWXFZAfHkxZsRGC9Xs");
     }
 
     #[test]
-    fn records_survive_the_log_and_the_first_version_is_read_for_ever() {
+    fn records_round_trip_and_version_1_stays_readable() {
         let set = KeySet::new(1, [fresh(1), fresh(2)], 7);
         assert_eq!(KeySet::decode(&set.encode()), Ok(set.clone()));
         assert_eq!(KeySet::decode(&[]), Ok(KeySet::default()));

@@ -6,10 +6,10 @@ use konsul_state::{Decode, DecodeError, Encode, Reader, Writer, decode_versioned
 use std::time::Duration;
 
 /// First byte of each request. It distinguishes these requests from those about certificates.
-pub const MARK: u8 = b'i';
+pub const MESSAGE_TAG: u8 = b'i';
 const VERSION: u8 = 1;
 /// Covers the time in which the leader generates two keys, or waits for its turn to sign.
-const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client's request for a token, with its proof.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct Grant {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Issued {
     pub token: String,
-    pub life: Duration,
+    pub lifetime: Duration,
     pub scopes: Vec<String>,
 }
 
@@ -71,7 +71,7 @@ pub(super) enum MemberRequest {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum MemberAnswer {
+pub(super) enum MemberResponse {
     Issued(Issued),
     NotIssued(GrantError),
     Done,
@@ -82,7 +82,7 @@ pub(super) enum MemberAnswer {
 fields!(Grant { tenant, client, secret, scopes, audiences });
 variants!(Rotation { 1 => First, 2 => Regular, 3 => Compromised, 4 => Lost });
 variants!(MemberRequest { 1 => Issue(grant), 2 => Rotate { tenant, how }, 3 => Time });
-variants!(MemberAnswer {
+variants!(MemberResponse {
     1 => Issued(issued),
     2 => NotIssued(why),
     3 => Done,
@@ -93,7 +93,7 @@ variants!(MemberAnswer {
 impl Encode for Issued {
     fn put(&self, to: &mut Writer) {
         to.str(&self.token);
-        to.u64(self.life.as_secs());
+        to.u64(self.lifetime.as_secs());
         self.scopes.put(to);
     }
 }
@@ -102,7 +102,7 @@ impl Decode<'_> for Issued {
     fn get(from: &mut Reader<'_>, _: &'static str) -> Result<Issued, DecodeError> {
         Ok(Issued {
             token: Decode::get(from, "token")?,
-            life: Duration::from_secs(from.u64("life of a token")?),
+            lifetime: Duration::from_secs(from.u64("life of a token")?),
             scopes: Decode::get(from, "scopes")?,
         })
     }
@@ -143,7 +143,7 @@ impl Decode<'_> for GrantError {
 impl MemberRequest {
     fn encode(&self) -> Vec<u8> {
         let mut out = Writer::new();
-        out.u8(MARK);
+        out.u8(MESSAGE_TAG);
         out.u8(VERSION);
         self.put(&mut out);
         out.into_vec()
@@ -151,19 +151,20 @@ impl MemberRequest {
 
     pub(super) fn decode(bytes: &[u8]) -> Result<MemberRequest, DecodeError> {
         let mut from = Reader::new(bytes);
-        from.version("mark of a request about tokens", MARK)?;
+        from.version("mark of a request about tokens", MESSAGE_TAG)?;
         decode_versioned(VERSION, "request about tokens", from.rest())
     }
 }
 
-impl MemberAnswer {
+impl MemberResponse {
     /// Returns the error text for a response of an unexpected kind.
-    pub(super) fn why(self) -> String {
+    pub(super) fn into_error_text(self) -> String {
         match self {
-            MemberAnswer::Failed { why } => why,
-            MemberAnswer::Issued(_) | MemberAnswer::NotIssued(_) | MemberAnswer::Done | MemberAnswer::Time { .. } => {
-                "it sent an unexpected response".to_owned()
-            }
+            MemberResponse::Failed { why } => why,
+            MemberResponse::Issued(_)
+            | MemberResponse::NotIssued(_)
+            | MemberResponse::Done
+            | MemberResponse::Time { .. } => "it sent an unexpected response".to_owned(),
         }
     }
 
@@ -171,25 +172,25 @@ impl MemberAnswer {
         encode_versioned(VERSION, self)
     }
 
-    fn decode(bytes: &[u8]) -> Result<MemberAnswer, DecodeError> {
+    fn decode(bytes: &[u8]) -> Result<MemberResponse, DecodeError> {
         let mut from = Reader::new(bytes);
         from.version("version of a response about tokens", VERSION)?;
         // Later versions may send more.
-        MemberAnswer::get(&mut from, "response about tokens")
+        MemberResponse::get(&mut from, "response about tokens")
     }
 }
 
-pub(super) async fn ask(
+pub(super) async fn call(
     consensus: &Consensus,
     peer: &Peer,
     request: &MemberRequest,
-) -> Result<MemberAnswer, IssuerError> {
-    let answer = consensus.call_member(peer, &request.encode(), ASK_TIMEOUT).await?;
-    MemberAnswer::decode(&answer).map_err(|error| IssuerError::Refused(error.to_string()))
+) -> Result<MemberResponse, IssuerError> {
+    let response = consensus.call_member(peer, &request.encode(), REQUEST_TIMEOUT).await?;
+    MemberResponse::decode(&response).map_err(|error| IssuerError::Refused(error.to_string()))
 }
 
-pub(super) async fn ask_leader(consensus: &Consensus, request: &MemberRequest) -> Result<MemberAnswer, IssuerError> {
-    ask(consensus, &consensus.leader().ok_or(IssuerError::NoLeader)?, request).await
+pub(super) async fn call_leader(consensus: &Consensus, request: &MemberRequest) -> Result<MemberResponse, IssuerError> {
+    call(consensus, &consensus.leader().ok_or(IssuerError::NoLeader)?, request).await
 }
 
 #[cfg(test)]
@@ -211,9 +212,9 @@ mod tests {
         rotations.into_iter().chain(issues).chain([MemberRequest::Time]).collect()
     }
 
-    fn answers() -> Vec<MemberAnswer> {
+    fn responses() -> Vec<MemberResponse> {
         let text = || "why".to_owned();
-        let issued = Issued { token: "a.b.c".to_owned(), life: Duration::from_secs(60), scopes: vec![text()] };
+        let issued = Issued { token: "a.b.c".to_owned(), lifetime: Duration::from_secs(60), scopes: vec![text()] };
         let refusals = [
             GrantError::Client,
             GrantError::Scope(text()),
@@ -222,22 +223,22 @@ mod tests {
             GrantError::TooMany,
             GrantError::Unavailable(text()),
         ];
-        let others = [MemberAnswer::Issued(issued), MemberAnswer::Done, MemberAnswer::Time { now_ms: 9 }];
-        let refusals = refusals.into_iter().map(MemberAnswer::NotIssued);
-        refusals.chain(others).chain([MemberAnswer::Failed { why: text() }]).collect()
+        let others = [MemberResponse::Issued(issued), MemberResponse::Done, MemberResponse::Time { now_ms: 9 }];
+        let refusals = refusals.into_iter().map(MemberResponse::NotIssued);
+        refusals.chain(others).chain([MemberResponse::Failed { why: text() }]).collect()
     }
 
     #[test]
-    fn messages_survive_the_wire_and_mangled_ones_are_refused() {
+    fn messages_round_trip_and_mangled_ones_are_refused() {
         for request in requests() {
             assert_eq!(MemberRequest::decode(&request.encode()), Ok(request));
         }
-        for answer in answers() {
-            assert_eq!(MemberAnswer::decode(&answer.encode()), Ok(answer));
+        for response in responses() {
+            assert_eq!(MemberResponse::decode(&response.encode()), Ok(response));
         }
         let samples: Vec<Vec<u8>> = requests().iter().map(MemberRequest::encode).collect();
         survive(&samples, |bytes| drop(MemberRequest::decode(bytes)));
-        let samples: Vec<Vec<u8>> = answers().iter().map(MemberAnswer::encode).collect();
-        survive(&samples, |bytes| drop(MemberAnswer::decode(bytes)));
+        let samples: Vec<Vec<u8>> = responses().iter().map(MemberResponse::encode).collect();
+        survive(&samples, |bytes| drop(MemberResponse::decode(bytes)));
     }
 }

@@ -23,7 +23,7 @@ mod threads;
 pub use changes::{ClientChange, NewTenant};
 pub use clients::{Client, Secret};
 pub use keys::{Key, KeySet, Stage};
-pub use message::{Grant, GrantError, Issued, MARK, Rotation};
+pub use message::{Grant, GrantError, Issued, MESSAGE_TAG, Rotation};
 pub use pair::PairError;
 pub use records::Records;
 pub use tenants::{Tenant, Tenants};
@@ -31,7 +31,7 @@ pub use tenants::{Tenant, Tenants};
 use crate::clock::Clock;
 use crate::cluster::attempts::Attempts;
 use crate::cluster::audit::Audit;
-use crate::cluster::identity::{Authority, AuthorityError, SecretSealer};
+use crate::cluster::identity::{ClusterCa, ClusterCaError, SecretSealer};
 use crate::metrics::IssuerMetrics;
 use crate::raft::{Consensus, MemberCallError, ProposeError, ReadError};
 use konsul_state::StateError;
@@ -51,9 +51,9 @@ pub enum IssuerError {
     #[error("{0}")]
     Absent(String),
     #[error("encrypt a signing key")]
-    Sealing(#[source] AuthorityError),
+    Sealing(#[source] ClusterCaError),
     #[error(transparent)]
-    Pair(#[from] PairError),
+    KeyGeneration(#[from] PairError),
     #[error("read the state")]
     Read(#[from] ReadError),
     #[error("write the change")]
@@ -63,7 +63,7 @@ pub enum IssuerError {
     #[error("no leader is known; try again")]
     NoLeader,
     #[error(transparent)]
-    Ask(#[from] MemberCallError),
+    Call(#[from] MemberCallError),
     #[error("the leader refused: {0}")]
     Refused(String),
 }
@@ -95,12 +95,12 @@ impl Issuer {
     /// Creates an issuer. Without a CA, this cluster cannot seal private keys.
     pub fn new(
         consensus: Consensus,
-        authority: Option<&Authority>,
+        ca: Option<&ClusterCa>,
         audit: Audit,
         clock: Clock,
         metrics: IssuerMetrics,
     ) -> Issuer {
-        let (records, signer) = (Records::new(consensus.clone()), Signer::new(authority.map(SecretSealer::of)));
+        let (records, signer) = (Records::new(consensus.clone()), Signer::new(ca.map(SecretSealer::of)));
         let attempts = Mutex::default();
         Issuer { inner: Arc::new(Inner { consensus, records, signer, audit, clock, metrics, attempts }) }
     }

@@ -36,7 +36,7 @@ fn read(view: &View, key: &str) -> Result<(Vec<u8>, u64), StateError> {
 pub struct Records {
     consensus: Consensus,
     /// The tenants as they were last read, and the index at which that record was written.
-    known: Arc<ArcSwap<(u64, Arc<Tenants>)>>,
+    tenant_cache: Arc<ArcSwap<(u64, Arc<Tenants>)>>,
 }
 
 pub(super) fn no_tenant(name: &str) -> IssuerError {
@@ -52,7 +52,7 @@ pub(super) fn no_client(tenant: &str, id: &str) -> IssuerError {
 /// Reads from this node's state, which may be behind.
 impl Records {
     pub(super) fn new(consensus: Consensus) -> Records {
-        Records { consensus, known: Arc::default() }
+        Records { consensus, tenant_cache: Arc::default() }
     }
 
     /// Returns all tenants.
@@ -62,12 +62,12 @@ impl Records {
 
     pub(super) fn tenants_in(&self, view: &View) -> Result<Arc<Tenants>, StateError> {
         let Some((value, index)) = view.record(TENANTS.as_bytes())? else { return Ok(Arc::default()) };
-        let known = self.known.load();
+        let known = self.tenant_cache.load();
         if known.0 == index.get() {
             return Ok(Arc::clone(&known.1));
         }
         let read = Arc::new(Tenants::decode(value).map_err(damaged)?);
-        self.known.store(Arc::new((index.get(), Arc::clone(&read))));
+        self.tenant_cache.store(Arc::new((index.get(), Arc::clone(&read))));
         Ok(read)
     }
 
@@ -108,33 +108,33 @@ impl Records {
 
 /// Reads that see every acknowledged change.
 impl Records {
-    pub(super) async fn fresh(&self) -> Result<View, IssuerError> {
+    pub(super) async fn consistent_view(&self) -> Result<View, IssuerError> {
         let permit = self.consensus.permit(Consistency::Leader).await?;
         Ok(self.consensus.view(&permit)?)
     }
 
     /// Returns a tenant and its keys.
     pub async fn tenant(&self, name: &str) -> Result<(Tenant, KeySet), IssuerError> {
-        let view = self.fresh().await?;
+        let view = self.consistent_view().await?;
         Ok((self.tenant_in(&view, name)?, self.keys_in(&view, name)?))
     }
 
     /// Returns all tenants with their keys.
     pub async fn all_tenants(&self) -> Result<Vec<(Tenant, KeySet)>, IssuerError> {
-        let view = self.fresh().await?;
+        let view = self.consistent_view().await?;
         let tenants = self.tenants_in(&view)?;
         tenants.list.iter().map(|tenant| Ok((tenant.clone(), self.keys_in(&view, &tenant.name)?))).collect()
     }
 
     pub async fn client(&self, tenant: &str, id: &str) -> Result<Client, IssuerError> {
-        let view = self.fresh().await?;
+        let view = self.consistent_view().await?;
         self.tenant_in(&view, tenant)?;
         self.client_in(&view, tenant, id)?.ok_or_else(|| no_client(tenant, id))
     }
 
     /// Returns the clients of a tenant, sorted by name.
     pub async fn clients(&self, tenant: &str) -> Result<Vec<(String, Client)>, IssuerError> {
-        let view = self.fresh().await?;
+        let view = self.consistent_view().await?;
         self.tenant_in(&view, tenant)?;
         Ok(clients_in(&view, tenant)?)
     }
@@ -162,7 +162,7 @@ impl Records {
     ) -> Result<(), IssuerError> {
         for _ in 0..TRIES_MAX {
             let (value, index) = {
-                let view = self.fresh().await?;
+                let view = self.consistent_view().await?;
                 if view.cluster_version()? < VERSION_OF_SESSIONS {
                     let text = "tenants are available after the upgrade is finalized; see `konsulctl upgrade status`";
                     return Err(IssuerError::Conflict(text.to_owned()));

@@ -1,19 +1,19 @@
 //! Rotates signing keys. A voter generates new keys and writes them only if no other node did so meanwhile. The leader rotates every month.
 
 use super::keys::KeySet;
-use super::message::{MemberAnswer, MemberRequest, Rotation, ask, ask_leader};
+use super::message::{MemberRequest, MemberResponse, Rotation, call, call_leader};
 use super::records::{damaged, keys_record, no_tenant};
 use super::signer::SigningError;
 use super::{Issuer, IssuerError};
-use crate::cluster::identity::AuthorityError;
+use crate::cluster::identity::ClusterCaError;
 use konsul_state::View;
 use std::time::Duration;
 
 /// Largest difference of the voters' clocks. With a greater one, a key that is still needed could be removed.
-const SKEW_MAX: Duration = Duration::from_secs(60);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 impl Rotation {
-    fn keys(self) -> usize {
+    fn new_key_count(self) -> usize {
         if self == Rotation::Regular { 1 } else { 2 }
     }
 }
@@ -21,24 +21,24 @@ impl Rotation {
 impl Issuer {
     /// Replaces keys of a tenant. A node that cannot seal private keys asks the leader to do it.
     pub async fn rotate(&self, tenant: &str, how: Rotation) -> Result<(), IssuerError> {
-        match self.rotate_here(tenant, how).await {
-            Err(IssuerError::Sealing(AuthorityError::NoSealingKey { .. }))
+        match self.rotate_locally(tenant, how).await {
+            Err(IssuerError::Sealing(ClusterCaError::NoSealingKey { .. }))
                 if !self.inner.consensus.contact().is_leader =>
             {
-                match ask_leader(&self.inner.consensus, &MemberRequest::Rotate { tenant: tenant.to_owned(), how })
+                match call_leader(&self.inner.consensus, &MemberRequest::Rotate { tenant: tenant.to_owned(), how })
                     .await?
                 {
-                    MemberAnswer::Done => Ok(()),
-                    answer => Err(IssuerError::Refused(answer.why())),
+                    MemberResponse::Done => Ok(()),
+                    response => Err(IssuerError::Refused(response.into_error_text())),
                 }
             }
             rotated => rotated,
         }
     }
 
-    pub(super) async fn rotate_here(&self, tenant: &str, how: Rotation) -> Result<(), IssuerError> {
+    pub(super) async fn rotate_locally(&self, tenant: &str, how: Rotation) -> Result<(), IssuerError> {
         let mut fresh = Vec::new();
-        for _ in 0..how.keys() {
+        for _ in 0..how.new_key_count() {
             fresh.push(self.inner.signer.fresh_key(tenant).await?);
         }
         let now_ms = self.now_ms();
@@ -49,7 +49,7 @@ impl Issuer {
                 // Another request created or deleted the tenant a moment ago.
                 return Err(if is_there { IssuerError::Raced } else { no_tenant(tenant) });
             }
-            if let Some(left) = keys.spreads_for(now_ms).filter(|_| how == Rotation::Regular) {
+            if let Some(left) = keys.propagation_left(now_ms).filter(|_| how == Rotation::Regular) {
                 return Err(IssuerError::Conflict(format!(
                     "verifiers may not know the next key yet; rotate in {} min, or, if the keys were stolen, with --compromised",
                     left.as_secs().div_ceil(60)
@@ -68,7 +68,7 @@ impl Issuer {
     }
 
     /// Rotates and removes keys of all tenants where that is due. Runs on the leader.
-    pub async fn keep_keys(&self) -> Result<(), IssuerError> {
+    pub async fn maintain_keys(&self) -> Result<(), IssuerError> {
         let tenants = self.inner.records.all_tenants().await?;
         let now_ms = self.now_ms();
         let overdue = tenants.iter().filter_map(|(_, keys)| keys.overdue(now_ms)).max();
@@ -77,23 +77,23 @@ impl Issuer {
             let name = &tenant.name;
             let is_lost = |key| {
                 let opened = self.inner.signer.open(name, key);
-                matches!(opened, Err(SigningError::Sealed(AuthorityError::NoDataKey { .. })))
+                matches!(opened, Err(SigningError::Sealed(ClusterCaError::NoDataKey { .. })))
             };
             if keys.active().is_some_and(is_lost) {
                 tracing::warn!(
                     tenant = name,
                     "the signing keys cannot be decrypted, because their sealing key is lost; new ones are created"
                 );
-                self.rotate_here(name, Rotation::Lost).await?;
+                self.rotate_locally(name, Rotation::Lost).await?;
             } else if keys.overdue(now_ms).is_some() {
-                if let Some(node) = self.other_time().await {
+                if let Some(node) = self.skewed_voter().await {
                     tracing::warn!(
                         node,
                         "the clocks of the voters differ, so signing keys are not rotated; correct the clocks"
                     );
                     return Ok(());
                 }
-                self.rotate_here(name, Rotation::Regular).await?;
+                self.rotate_locally(name, Rotation::Regular).await?;
                 tracing::info!(tenant = name, "the next signing key is now in use");
             } else if keys.without_expired(now_ms).is_some() {
                 self.forget_expired(name, now_ms).await?;
@@ -116,13 +116,13 @@ impl Issuer {
     }
 
     /// Returns the name of a voter whose clock differs from this node's. Voters that do not answer are ignored.
-    async fn other_time(&self) -> Option<String> {
+    async fn skewed_voter(&self) -> Option<String> {
         let own = self.inner.consensus.identity().node_id;
         let members = self.inner.consensus.status().members;
         for voter in members.into_iter().filter(|member| member.voter && member.peer.id != own) {
-            if let Ok(MemberAnswer::Time { now_ms }) =
-                ask(&self.inner.consensus, &voter.peer, &MemberRequest::Time).await
-                && Duration::from_millis(now_ms.abs_diff(self.now_ms())) > SKEW_MAX
+            if let Ok(MemberResponse::Time { now_ms }) =
+                call(&self.inner.consensus, &voter.peer, &MemberRequest::Time).await
+                && Duration::from_millis(now_ms.abs_diff(self.now_ms())) > CLOCK_SKEW_MAX
             {
                 return Some(voter.peer.info.name);
             }

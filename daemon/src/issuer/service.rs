@@ -1,14 +1,14 @@
 //! Answers members that cannot open private keys themselves.
 
 use super::Issuer;
-use super::message::{MemberAnswer, MemberRequest};
+use super::message::{MemberRequest, MemberResponse};
 use crate::raft::{Consistency, MemberService, RequestingMember};
 use crate::telemetry::chain;
 use bytes::Bytes;
 
 impl Issuer {
-    async fn serve(&self, from: &RequestingMember, request: MemberRequest) -> MemberAnswer {
-        let failed = |why: &str| MemberAnswer::Failed { why: why.to_owned() };
+    async fn serve(&self, from: &RequestingMember, request: MemberRequest) -> MemberResponse {
+        let failed = |why: &str| MemberResponse::Failed { why: why.to_owned() };
         if !from.is_id_certified {
             return failed(
                 "the node's certificate does not contain its node id, so it was not issued by the cluster's own \
@@ -16,15 +16,15 @@ impl Issuer {
             );
         }
         match request {
-            MemberRequest::Time => MemberAnswer::Time { now_ms: self.now_ms() },
+            MemberRequest::Time => MemberResponse::Time { now_ms: self.now_ms() },
             _ if !self.leads().await => failed("this node is no longer the leader; try again"),
-            MemberRequest::Issue(grant) => match self.issue_here(&grant).await {
-                Ok(Ok(issued)) => MemberAnswer::Issued(issued),
-                Ok(Err(why)) => MemberAnswer::NotIssued(why),
+            MemberRequest::Issue(grant) => match self.issue_locally(&grant).await {
+                Ok(Ok(issued)) => MemberResponse::Issued(issued),
+                Ok(Err(why)) => MemberResponse::NotIssued(why),
                 Err(error) => failed(&chain(&error)),
             },
-            MemberRequest::Rotate { tenant, how } => match self.rotate_here(&tenant, how).await {
-                Ok(()) => MemberAnswer::Done,
+            MemberRequest::Rotate { tenant, how } => match self.rotate_locally(&tenant, how).await {
+                Ok(()) => MemberResponse::Done,
                 Err(error) => failed(&chain(&error)),
             },
         }
@@ -38,10 +38,10 @@ impl Issuer {
 
 impl MemberService for Issuer {
     async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
-        let answer = match MemberRequest::decode(&request) {
+        let response = match MemberRequest::decode(&request) {
             Ok(request) => self.serve(&from, request).await,
-            Err(error) => MemberAnswer::Failed { why: error.to_string() },
+            Err(error) => MemberResponse::Failed { why: error.to_string() },
         };
-        Bytes::from(answer.encode())
+        Bytes::from(response.encode())
     }
 }

@@ -1,9 +1,9 @@
 //! Private signing keys: members generate and seal them, and open them to sign.
 
-use super::keys::{Fresh, Key};
+use super::keys::{Key, NewKey};
 use super::threads::Threads;
 use super::{IssuerError, pair};
-use crate::cluster::identity::{AuthorityError, SecretSealer};
+use crate::cluster::identity::{ClusterCaError, SecretSealer};
 use crate::jwt::{JwtError, SigningKey};
 use konsul_api::sync::lock;
 use std::collections::HashMap;
@@ -18,14 +18,14 @@ pub(super) enum SigningError {
     #[error("the tenant has no key that signs")]
     NoKey,
     #[error("decrypt the signing key")]
-    Sealed(#[from] AuthorityError),
+    Sealed(#[from] ClusterCaError),
     #[error(transparent)]
     Jwt(#[from] JwtError),
 }
 
 pub(super) struct Signer {
     /// Seals and opens private keys; `None`: this cluster cannot.
-    vault: Option<SecretSealer>,
+    sealer: Option<SecretSealer>,
     /// Open private keys, by key id.
     opened: Mutex<HashMap<String, Arc<SigningKey>>>,
     pub(super) threads: Threads,
@@ -37,23 +37,23 @@ pub(super) fn purpose(tenant: &str, modulus: &[u8]) -> Vec<u8> {
 }
 
 impl Signer {
-    pub(super) fn new(vault: Option<SecretSealer>) -> Signer {
-        Signer { vault, opened: Mutex::default(), threads: Threads::new() }
+    pub(super) fn new(sealer: Option<SecretSealer>) -> Signer {
+        Signer { sealer, opened: Mutex::default(), threads: Threads::new() }
     }
 
-    pub(super) fn vault(&self) -> Result<&SecretSealer, IssuerError> {
-        self.vault.as_ref().ok_or_else(|| {
+    pub(super) fn sealer(&self) -> Result<&SecretSealer, IssuerError> {
+        self.sealer.as_ref().ok_or_else(|| {
             let text = "this cluster cannot encrypt private keys, because its certificates come from files or it has \
                         none; tenants need a cluster with its own certificate authority";
             IssuerError::Conflict(text.to_owned())
         })
     }
 
-    pub(super) async fn fresh_key(&self, tenant: &str) -> Result<Fresh, IssuerError> {
-        let vault = self.vault()?;
+    pub(super) async fn fresh_key(&self, tenant: &str) -> Result<NewKey, IssuerError> {
+        let sealer = self.sealer()?;
         let pair = tokio::task::spawn_blocking(pair::generate).await.expect("it neither panics nor is it cancelled")?;
-        let sealed = vault.seal(&pair.secret, &purpose(tenant, &pair.public.0)).await.map_err(IssuerError::Sealing)?;
-        Ok(Fresh { public: pair.public, sealed })
+        let sealed = sealer.seal(&pair.secret, &purpose(tenant, &pair.public.0)).await.map_err(IssuerError::Sealing)?;
+        Ok(NewKey { public: pair.public, sealed })
     }
 
     /// Returns the private key if this node can open it.
@@ -63,8 +63,8 @@ impl Signer {
         if let Some(known) = opened().get(&id) {
             return Ok(Arc::clone(known));
         }
-        let vault = self.vault.as_ref().ok_or(AuthorityError::None)?;
-        let secret = vault.open(&key.sealed, &purpose(tenant, &key.modulus))?;
+        let sealer = self.sealer.as_ref().ok_or(ClusterCaError::NoCa)?;
+        let secret = sealer.open(&key.sealed, &purpose(tenant, &key.modulus))?;
         let fresh = Arc::new(pair::open(&secret)?);
         let mut opened = opened();
         if opened.len() >= OPENED_MAX {

@@ -9,14 +9,14 @@ const VERSION: u8 = 1;
 /// Number of tenants. It keeps the record small enough, even with the longest names and addresses.
 pub(super) const TENANTS_MAX: usize = 500;
 /// Number of tenants that can be deleted, because their names are remembered.
-pub(super) const GONE_MAX: usize = 1_000;
+pub(super) const DELETED_MAX: usize = 1_000;
 const NAME_MAX: usize = 64;
 const ISSUER_MAX: usize = 255;
-pub(super) const LIFE_DEFAULT: Duration = Duration::from_secs(15 * 60);
-const LIFE_MIN: Duration = Duration::from_secs(60);
-const LIFE_MAX: Duration = Duration::from_secs(24 * 3600);
+pub(super) const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(15 * 60);
+const TOKEN_TTL_MIN: Duration = Duration::from_secs(60);
+const TOKEN_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Path prefix for tenants without a host name of their own.
-const BELOW: &str = "/t/";
+const PATH_PREFIX: &str = "/t/";
 
 /// A tenant: an issuer of tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct Tenant {
     /// The address that tokens name as their issuer.
     pub issuer: String,
     /// How long its tokens are valid.
-    pub life: Duration,
+    pub lifetime: Duration,
     pub created_ms: u64,
 }
 
@@ -34,7 +34,7 @@ pub struct Tenant {
 pub struct Tenants {
     pub list: Vec<Tenant>,
     /// Names of deleted tenants. They are not used again, because a verifier may still trust them.
-    pub(super) gone: Vec<String>,
+    pub(super) deleted: Vec<String>,
 }
 
 impl Tenant {
@@ -42,15 +42,15 @@ impl Tenant {
     pub(super) fn new(
         name: &str,
         issuer: &str,
-        life: Duration,
+        lifetime: Duration,
         created_ms: u64,
         own_hosts: &[String],
     ) -> Result<Tenant, String> {
         check_name("tenant", name)?;
         let issuer = issuer.trim_end_matches('/');
-        check_life(life)?;
-        let tenant = Tenant { name: name.to_owned(), issuer: issuer.to_owned(), life, created_ms };
-        let example = format!("it is https://HOST{BELOW}{name}, or https://HOST for a host name of its own");
+        check_lifetime(lifetime)?;
+        let tenant = Tenant { name: name.to_owned(), issuer: issuer.to_owned(), lifetime, created_ms };
+        let example = format!("it is https://HOST{PATH_PREFIX}{name}, or https://HOST for a host name of its own");
         let wrong = |why: &str| Err(format!("the issuer {issuer:?} {why}; {example}"));
         let Ok(uri) = issuer.parse::<Uri>() else { return wrong("is not an address") };
         let Some(host) = uri.host().filter(|_| issuer.is_ascii() && issuer.len() <= ISSUER_MAX) else {
@@ -63,7 +63,7 @@ impl Tenant {
             return wrong("does not begin with https://, which verifiers need");
         }
         let is_own = tenant.domain().is_some();
-        if !is_own && uri.path() != format!("{BELOW}{name}") {
+        if !is_own && uri.path() != format!("{PATH_PREFIX}{name}") {
             return wrong("has another path");
         }
         if is_own && (!host.contains('.') || is_loopback(host) || host.parse::<IpAddr>().is_ok()) {
@@ -114,8 +114,8 @@ pub(super) fn check_name(what: &str, name: &str) -> Result<(), String> {
     ))
 }
 
-pub(super) fn check_life(life: Duration) -> Result<(), String> {
-    if (LIFE_MIN..=LIFE_MAX).contains(&life) && life.subsec_nanos() == 0 {
+pub(super) fn check_lifetime(lifetime: Duration) -> Result<(), String> {
+    if (TOKEN_TTL_MIN..=TOKEN_TTL_MAX).contains(&lifetime) && lifetime.subsec_nanos() == 0 {
         return Ok(());
     }
     Err("a token is valid for 1m to 24h, in whole seconds".to_owned())
@@ -139,7 +139,7 @@ impl Tenants {
         if self.named(name).is_some() {
             return Err(format!("the tenant {name:?} exists already"));
         }
-        if self.gone.contains(name) {
+        if self.deleted.contains(name) {
             return Err(format!(
                 "a deleted tenant was called {name:?}, and verifiers may still trust this name; choose another one"
             ));
@@ -161,22 +161,22 @@ impl Tenants {
         Ok(all)
     }
 
-    pub(super) fn with_life(&self, name: &str, life: Duration) -> Result<Tenants, String> {
-        check_life(life)?;
+    pub(super) fn with_lifetime(&self, name: &str, lifetime: Duration) -> Result<Tenants, String> {
+        check_lifetime(lifetime)?;
         let mut all = self.clone();
-        all.list.iter_mut().filter(|tenant| tenant.name == name).for_each(|tenant| tenant.life = life);
+        all.list.iter_mut().filter(|tenant| tenant.name == name).for_each(|tenant| tenant.lifetime = lifetime);
         Ok(all)
     }
 
     pub(super) fn without(&self, name: &str) -> Result<Tenants, String> {
-        if self.gone.len() >= GONE_MAX {
+        if self.deleted.len() >= DELETED_MAX {
             return Err(format!(
-                "{GONE_MAX} tenants were already deleted, which is the limit; disable the clients of the tenant instead"
+                "{DELETED_MAX} tenants were already deleted, which is the limit; disable the clients of the tenant instead"
             ));
         }
         let mut all = self.clone();
         all.list.retain(|tenant| tenant.name != name);
-        all.gone.push(name.to_owned());
+        all.deleted.push(name.to_owned());
         Ok(all)
     }
 
@@ -189,13 +189,13 @@ impl Tenants {
     }
 }
 
-fields!(Tenants { list, gone });
+fields!(Tenants { list, deleted });
 
 impl Encode for Tenant {
     fn put(&self, to: &mut Writer) {
         to.str(&self.name);
         to.str(&self.issuer);
-        to.u64(self.life.as_secs());
+        to.u64(self.lifetime.as_secs());
         to.u64(self.created_ms);
     }
 }
@@ -205,7 +205,7 @@ impl Decode<'_> for Tenant {
         Ok(Tenant {
             name: Decode::get(from, "name of a tenant")?,
             issuer: Decode::get(from, "issuer")?,
-            life: Duration::from_secs(from.u64("life of a token")?),
+            lifetime: Duration::from_secs(from.u64("life of a token")?),
             created_ms: from.u64("time of a tenant")?,
         })
     }
@@ -218,7 +218,7 @@ mod tests {
     use konsul_state::RECORD_BYTES_MAX;
 
     fn tenant(name: &str, issuer: &str) -> Result<Tenant, String> {
-        Tenant::new(name, issuer, LIFE_DEFAULT, 7, &["api.example.net".to_owned()])
+        Tenant::new(name, issuer, TOKEN_TTL_DEFAULT, 7, &["api.example.net".to_owned()])
     }
 
     #[test]
@@ -269,15 +269,15 @@ mod tests {
     }
 
     #[test]
-    fn as_many_as_are_allowed_fit_into_the_record() {
+    fn the_maximum_number_of_tenants_fits_into_the_record() {
         let name = |n: usize| format!("{n:0>64}");
         let list = (0..TENANTS_MAX).map(|n| Tenant {
             name: name(n),
             issuer: "i".repeat(ISSUER_MAX),
-            life: LIFE_MAX,
+            lifetime: TOKEN_TTL_MAX,
             created_ms: 1 << 45,
         });
-        let all = Tenants { list: list.collect(), gone: (0..GONE_MAX).map(name).collect() };
+        let all = Tenants { list: list.collect(), deleted: (0..DELETED_MAX).map(name).collect() };
         assert!(all.encode().len() < RECORD_BYTES_MAX, "{}", all.encode().len());
     }
 }

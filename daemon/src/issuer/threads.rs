@@ -12,7 +12,7 @@ use tokio::time::timeout;
 const THREADS_MAX: usize = 4;
 const NICE: i32 = 10;
 /// How long a request waits for its turn before it is refused.
-const PATIENCE: Duration = Duration::from_secs(1);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limits the number of threads that sign at the same time.
 pub(super) struct Threads(Arc<Semaphore>);
@@ -26,8 +26,8 @@ impl Threads {
     /// Runs `work` on a thread of its own, which costs far less than a signature; `None`: its turn did not come in time, or the thread
     /// could not be started.
     pub(super) async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let turn = timeout(PATIENCE, Arc::clone(&self.0).acquire_owned()).await.ok()?.ok()?;
-        let (tell, told) = oneshot::channel();
+        let turn = timeout(QUEUE_TIMEOUT, Arc::clone(&self.0).acquire_owned()).await.ok()?.ok()?;
+        let (tell, reported) = oneshot::channel();
         let started = Builder::new().name("sign".to_owned()).spawn(move || {
             if let Err(error) = rustix::process::nice(NICE) {
                 tracing::debug!(%error, "signing has the same priority as other work");
@@ -39,6 +39,6 @@ impl Threads {
         if let Err(error) = started {
             tracing::warn!(%error, "a thread that signs tokens cannot be started");
         }
-        told.await.ok()
+        reported.await.ok()
     }
 }

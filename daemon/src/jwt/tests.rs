@@ -30,8 +30,8 @@ const PEM: &str = "-----BEGIN PUBLIC KEY-----\n\
     -----END PUBLIC KEY-----";
 const ISSUER: &str = "https://id.example.net";
 
-fn expected() -> Expected {
-    Expected { issuers: vec![ISSUER.to_owned()], audiences: vec!["konsul".to_owned()], ..Expected::default() }
+fn expected() -> Requirements {
+    Requirements { issuers: vec![ISSUER.to_owned()], audiences: vec!["konsul".to_owned()], ..Requirements::default() }
 }
 
 fn jwks(keys: &Value) -> PublicKeys {
@@ -70,7 +70,7 @@ impl Issuer {
 }
 
 #[test]
-fn tokens_of_issuers_with_rsa_keys_are_good() {
+fn tokens_signed_with_rsa_keys_are_accepted() {
     let rsa = json!({ "kty": "RSA", "kid": "r1", "use": "sig", "alg": "RS256", "n": MODULUS, "e": "AQAB" });
     let unknown = json!({ "kty": "OKP", "crv": "Ed448", "kid": "x", "x": "AAAA" });
     // RFC 7517, section 5: a key that cannot be understood is ignored, and the others count.
@@ -88,7 +88,7 @@ fn tokens_of_issuers_with_rsa_keys_are_good() {
             let changed = token.replacen("eyJpc3Mi", "eyJpc3Nj", 1);
             assert!(verify(&changed, &keys, &expected()).is_err());
         }
-        let only_one = Expected { algorithms: vec![Algorithm::RS256], ..expected() };
+        let only_one = Requirements { algorithms: vec![Algorithm::RS256], ..expected() };
         assert_eq!(verify(PS256, &keys, &only_one), Err(JwtError::Algorithm("PS256".to_owned())));
     }
     assert_eq!(PublicKeys::of_pem(&["x".to_owned()]).unwrap_err(), JwtError::Pem);
@@ -111,7 +111,7 @@ fn the_error_names_the_mistake_in_a_token() {
     assert!(verify(&issuer.token(&good), &keys, &expected()).is_ok());
     assert_eq!(with("exp", json!(now - 5)), JwtError::Expired);
     assert_eq!(with("exp", Value::Null), JwtError::Claim("exp".to_owned()));
-    assert_eq!(with("nbf", json!(now + 300)), JwtError::Early);
+    assert_eq!(with("nbf", json!(now + 300)), JwtError::NotYetValid);
     assert_eq!(with("iss", json!("https://other")), JwtError::Issuer);
     assert_eq!(with("iss", Value::Null), JwtError::Claim("iss".to_owned()));
     assert_eq!(with("aud", json!("other")), JwtError::Audience);
@@ -123,9 +123,9 @@ fn the_error_names_the_mistake_in_a_token() {
     }
     assert_eq!(refused(&issuer.sign(&json!({ "alg": "none" }), &good)), JwtError::Malformed);
     assert_eq!(refused("abc"), JwtError::Malformed);
-    let without_audience = Expected { audiences: Vec::new(), ..expected() };
+    let without_audience = Requirements { audiences: Vec::new(), ..expected() };
     assert_eq!(verify(&issuer.token(&good), &keys, &without_audience), Err(JwtError::Audience));
-    let patient = Expected { leeway: Duration::from_secs(30), ..expected() };
+    let patient = Requirements { leeway: Duration::from_secs(30), ..expected() };
     let late = issuer.token(&json!({ "iss": ISSUER, "aud": "konsul", "exp": now - 5 }));
     assert!(verify(&late, &keys, &patient).is_ok(), "clocks differ");
 }

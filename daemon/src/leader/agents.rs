@@ -7,7 +7,7 @@
 //! waits in full again.
 
 use super::LeaderDeps;
-use super::members::{Host, Known, UNREACHABLE, Update, propose};
+use super::members::{CatalogRows, Host, UNREACHABLE, Update, propose};
 use crate::checks::{Changes, subscribe_to_hosts};
 use crate::clock::Timestamp;
 use crate::cluster::audit::{Event, Outcome, event, split_origin};
@@ -23,19 +23,19 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// If a round begins later than this, the process was paused or had no majority, and could not hear the hosts.
-const LATE: Duration = Duration::from_secs(3);
+const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 /// Maximum number of changes that are proposed at the same time.
-const TOGETHER_MAX: usize = 256;
+const CONCURRENT_WRITES: usize = 256;
 
 /// A host that is silent for this long counts as one of many.
-pub(super) const SILENT: Duration = Duration::from_secs(5);
+pub(super) const SILENCE_THRESHOLD: Duration = Duration::from_secs(5);
 /// Fewer silent hosts are not many, whatever their share.
-const MANY: usize = 3;
+const OUTAGE_HOSTS_MIN: usize = 3;
 /// How long no further host turns critical after many fell silent.
-const BRAKE: Duration = Duration::from_secs(60);
+const OUTAGE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// A host of an autoscaling group that is silent for this long is removed.
-const REMOVED_AFTER: Duration = Duration::from_secs(3_600);
+const REMOVAL_DELAY: Duration = Duration::from_secs(3_600);
 
 /// Stands between the text about a silent host and the time at which it was heard last.
 const SINCE: &str = " since ";
@@ -45,8 +45,15 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
     let now = deps.clock.now();
     let mut rounds = deps.agents.rounds();
     let changes = subscribe_to_hosts(deps.consensus.watches());
-    let mut duty =
-        Duty { deps, counts_from: now, last_round: now, many_since: None, changes, settled: None, reported: None };
+    let mut duty = AgentMonitor {
+        deps,
+        observed_since: now,
+        last_round: now,
+        outage_since: None,
+        changes,
+        cached_hosts: None,
+        last_error: None,
+    };
     while stop.run_until_cancelled(duty.round()).await.is_some() {
         stop.run_until_cancelled(rounds.next()).await;
     }
@@ -55,33 +62,33 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
     metrics.agents_silent.set(0);
 }
 
-struct Duty {
+struct AgentMonitor {
     deps: LeaderDeps,
     /// The time from which silence counts: the beginning of the term, or the end of a pause of this process.
-    counts_from: Timestamp,
+    observed_since: Timestamp,
     last_round: Timestamp,
     /// The time since which many hosts are silent; `None`: they are not.
-    many_since: Option<Timestamp>,
+    outage_since: Option<Timestamp>,
     /// A subscription to changes of all hosts.
     changes: Box<dyn Changes>,
     /// The hosts with their names, if the catalog was up to date when it was last read. It is not read again before a host changes.
-    settled: Option<Vec<(String, Seen)>>,
+    cached_hosts: Option<Vec<(String, ObservedHost)>>,
     /// The error of the last round. A repeated error is not logged again.
-    reported: Option<String>,
+    last_error: Option<String>,
 }
 
 /// The times that a plan depends on.
 #[derive(Debug, Clone, Copy)]
 struct Times {
     now: Timestamp,
-    counts_from: Timestamp,
-    many_since: Option<Timestamp>,
+    observed_since: Timestamp,
+    outage_since: Option<Timestamp>,
     critical_after: Duration,
 }
 
 /// A host as the leader sees it.
 #[derive(Debug, Clone, Copy)]
-struct Seen {
+struct ObservedHost {
     /// The time since it was heard last; `None`: this leader has not heard it.
     silence: Option<Duration>,
     /// Whether it is critical in the catalog.
@@ -92,8 +99,8 @@ struct Seen {
 
 impl Times {
     /// Returns how long a host has been silent, as far as this leader knows.
-    fn silence(&self, host: &Seen) -> Duration {
-        host.silence.unwrap_or(Duration::MAX).min(self.now.since(self.counts_from))
+    fn silence(&self, host: &ObservedHost) -> Duration {
+        host.silence.unwrap_or(Duration::MAX).min(self.now.since(self.observed_since))
     }
 }
 
@@ -108,13 +115,13 @@ struct Plan {
     silent: usize,
     /// The number of hosts that are critical.
     critical: usize,
-    many_since: Option<Timestamp>,
+    outage_since: Option<Timestamp>,
 }
 
 impl Plan {
     /// Returns whether the plan changes any of these hosts.
-    fn changes(&self, hosts: &[Seen]) -> bool {
-        let is_other = |(status, host): (&Option<CheckStatus>, &Seen)| {
+    fn changes(&self, hosts: &[ObservedHost]) -> bool {
+        let is_other = |(status, host): (&Option<CheckStatus>, &ObservedHost)| {
             status.is_some_and(|status| (status == CheckStatus::Critical) != host.is_critical)
         };
         self.removed.contains(&true) || self.statuses.iter().zip(hosts).any(is_other)
@@ -122,14 +129,14 @@ impl Plan {
 }
 
 /// What a round finds in the catalog.
-struct Found {
+struct RoundResult {
     plan: Plan,
-    due: Vec<Due>,
-    hosts: Vec<(String, Seen)>,
+    due: Vec<HostChange>,
+    hosts: Vec<(String, ObservedHost)>,
 }
 
 /// A change that is due.
-enum Due {
+enum HostChange {
     Update {
         host: Host,
         update: Update,
@@ -140,47 +147,51 @@ enum Due {
     Removal(String),
 }
 
-impl Duty {
+impl AgentMonitor {
     async fn round(&mut self) {
         let now = self.deps.clock.now();
-        if now.since(self.last_round) > LATE {
-            self.counts_from = now;
+        if now.since(self.last_round) > STALL_THRESHOLD {
+            self.observed_since = now;
         }
         self.last_round = now;
         let failed = self.update(now).await.err();
-        if let Some(error) = failed.as_ref().filter(|_| failed != self.reported) {
+        if let Some(error) = failed.as_ref().filter(|_| failed != self.last_error) {
             tracing::warn!(error, "not all agents were written to the catalog; the leader tries again");
         }
-        self.reported = failed;
+        self.last_error = failed;
     }
 
     async fn update(&mut self, now: Timestamp) -> Result<(), String> {
         let consensus = self.deps.consensus.clone();
         let permit = consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
-        let Duty { deps, counts_from, many_since, .. } = self;
-        let times =
-            Times { now, counts_from: *counts_from, many_since: *many_since, critical_after: deps.critical_after };
+        let AgentMonitor { deps, observed_since, outage_since, .. } = self;
+        let times = Times {
+            now,
+            observed_since: *observed_since,
+            outage_since: *outage_since,
+            critical_after: deps.critical_after,
+        };
         let agents = deps.agents.clone();
         let wall_ms = deps.clock.wall().as_millis();
         let has_changed = self.changes.next().now_or_never().is_some();
-        if let Some(hosts) = self.settled.take().filter(|_| !has_changed) {
-            let seen = hosts.iter().map(|(name, seen)| Seen { silence: agents.silence(name), ..*seen });
-            let seen: Vec<Seen> = seen.collect();
+        if let Some(hosts) = self.cached_hosts.take().filter(|_| !has_changed) {
+            let seen = hosts.iter().map(|(name, seen)| ObservedHost { silence: agents.silence(name), ..*seen });
+            let seen: Vec<ObservedHost> = seen.collect();
             let plan = plan(&seen, times);
             if !plan.changes(&seen) {
-                self.settled = Some(hosts);
-                self.note(&plan);
+                self.cached_hosts = Some(hosts);
+                self.report(&plan);
                 return Ok(());
             }
         }
         let view = consensus.view(&permit).map_err(|error| chain(&error))?;
         // There may be thousands of hosts.
-        let looked = tokio::task::spawn_blocking(move || look(&view, &agents, times, wall_ms)).await;
-        let Found { plan, due, hosts } = looked.map_err(|error| chain(&error))?.map_err(|error| chain(&error))?;
-        self.note(&plan);
-        self.settled = due.is_empty().then_some(hosts);
+        let looked = tokio::task::spawn_blocking(move || scan_hosts(&view, &agents, times, wall_ms)).await;
+        let RoundResult { plan, due, hosts } = looked.map_err(|error| chain(&error))?.map_err(|error| chain(&error))?;
+        self.report(&plan);
+        self.cached_hosts = due.is_empty().then_some(hosts);
         let mut written = Ok(());
-        for due in due.chunks(TOGETHER_MAX) {
+        for due in due.chunks(CONCURRENT_WRITES) {
             let results = join_all(due.iter().map(|due| due.write(&self.deps))).await;
             written = results.into_iter().fold(written, Result::and);
         }
@@ -188,11 +199,11 @@ impl Duty {
     }
 
     /// Updates the metrics, and reports that many hosts fell silent.
-    fn note(&mut self, plan: &Plan) {
+    fn report(&mut self, plan: &Plan) {
         let metrics = &self.deps.metrics.cluster;
         metrics.agents.set(to_u64(plan.statuses.len()));
         metrics.agents_silent.set(to_u64(plan.silent + plan.critical));
-        if self.many_since.is_none() && plan.many_since.is_some() {
+        if self.outage_since.is_none() && plan.outage_since.is_some() {
             metrics.agents_outages.inc();
             tracing::warn!(
                 message_id = events::AGENTS_SILENT,
@@ -200,47 +211,47 @@ impl Duty {
                 "many agents stopped responding at the same time; no further host turns critical for a minute"
             );
         }
-        self.many_since = plan.many_since;
+        self.outage_since = plan.outage_since;
     }
 }
 
 /// Reads all hosts, and returns their health and the changes that are due. `wall_ms`: the time, in milliseconds since 1970.
-fn look(view: &View, agents: &AgentLiveness, times: Times, wall_ms: u64) -> Result<Found, StateError> {
+fn scan_hosts(view: &View, agents: &AgentLiveness, times: Times, wall_ms: u64) -> Result<RoundResult, StateError> {
     let rows = view.agent_hosts()?;
     let (mut known, mut seen) = (Vec::new(), Vec::new());
     for row in &rows {
         let name = row.value.name;
-        let host = Known::of(view, name)?;
+        let host = CatalogRows::of(view, name)?;
         if host.check.is_none() {
             // The host has just joined, so the leader has heard it.
             agents.heard(name);
         }
         let is_critical = host.check.as_ref().is_some_and(|check| check.status == CheckStatus::Critical);
-        seen.push(Seen { silence: agents.silence(name), is_critical, is_autoscaled: row.value.is_autoscaled });
+        seen.push(ObservedHost { silence: agents.silence(name), is_critical, is_autoscaled: row.value.is_autoscaled });
         known.push(host);
     }
     let plan = plan(&seen, times);
     let mut due = Vec::new();
     for (at, (row, known)) in rows.iter().zip(&known).enumerate() {
         if plan.removed[at] {
-            due.push(Due::Removal(row.value.name.to_owned()));
+            due.push(HostChange::Removal(row.value.name.to_owned()));
             continue;
         }
         let heard_ms = wall_ms.saturating_sub(millis(times.silence(&seen[at])));
-        let problem = problem(known, plan.statuses[at], heard_ms);
+        let problem = critical_output(known, plan.statuses[at], heard_ms);
         let host = host(&row.value, known, plan.statuses[at], problem);
         if let Some(update) = host.update(known)? {
             let is_report = known.check.as_ref().is_some_and(|check| check.status != update.status);
-            due.push(Due::Update { host, update, is_report });
+            due.push(HostChange::Update { host, update, is_report });
         }
     }
     let hosts = rows.iter().map(|row| row.value.name.to_owned()).zip(seen).collect();
-    Ok(Found { plan, due, hosts })
+    Ok(RoundResult { plan, due, hosts })
 }
 
 /// Returns the output of the check while the host is critical: when the host was heard last. The catalog keeps it, so that it is also known
 /// after a change of the leader.
-fn problem(known: &Known<'_>, status: Option<CheckStatus>, heard_ms: u64) -> String {
+fn critical_output(known: &CatalogRows<'_>, status: Option<CheckStatus>, heard_ms: u64) -> String {
     match (&known.check, status) {
         (Some(check), _) if check.status == CheckStatus::Critical => check.output.to_owned(),
         (_, Some(CheckStatus::Critical)) => format!("{UNREACHABLE}{SINCE}{}", rfc3339(heard_ms)),
@@ -255,7 +266,7 @@ pub fn heard_at(output: &str) -> Option<&str> {
 }
 
 /// Returns the intended rows of a host. Its first address is the one from which it joined. The host itself registers a new one.
-fn host(agent: &AgentHost<'_>, known: &Known<'_>, status: Option<CheckStatus>, problem: String) -> Host {
+fn host(agent: &AgentHost<'_>, known: &CatalogRows<'_>, status: Option<CheckStatus>, critical_output: String) -> Host {
     let id = agent.spki[..16].try_into().expect("a SHA-256 has 32 bytes");
     let uuid = uuid::Builder::from_custom_bytes(id).into_uuid().to_string();
     let registered = known.node.as_ref().filter(|node| node.id.eq_ignore_ascii_case(&uuid) && !node.address.is_empty());
@@ -266,32 +277,32 @@ fn host(agent: &AgentHost<'_>, known: &Known<'_>, status: Option<CheckStatus>, p
         address: registered.map_or(joined_from, |node| node.address).to_owned(),
         port: None,
         status,
-        problem,
+        critical_output,
     }
 }
 
 /// Decides the health of the hosts. A host is passing as soon as it is heard.
-fn plan(hosts: &[Seen], times: Times) -> Plan {
-    let is_silent = |host: &Seen, limit: Duration| times.silence(host) >= limit;
+fn plan(hosts: &[ObservedHost], times: Times) -> Plan {
+    let is_silent = |host: &ObservedHost, limit: Duration| times.silence(host) >= limit;
     let passing = hosts.iter().filter(|host| !host.is_critical).count();
-    let silent = hosts.iter().filter(|host| !host.is_critical && is_silent(host, SILENT)).count();
-    let are_many = silent >= MANY && silent * 2 > passing;
+    let silent = hosts.iter().filter(|host| !host.is_critical && is_silent(host, SILENCE_THRESHOLD)).count();
+    let are_many = silent >= OUTAGE_HOSTS_MIN && silent * 2 > passing;
     // The brake stays on while the last of many hosts return. Otherwise these few would turn critical.
-    let is_recent = silent > 0 && times.many_since.is_some_and(|since| times.now.since(since) < BRAKE);
-    let many_since = (are_many || is_recent).then(|| times.many_since.unwrap_or(times.now));
-    let is_braked = many_since.is_some_and(|since| times.now.since(since) < BRAKE);
+    let is_recent = silent > 0 && times.outage_since.is_some_and(|since| times.now.since(since) < OUTAGE_GRACE_PERIOD);
+    let outage_since = (are_many || is_recent).then(|| times.outage_since.unwrap_or(times.now));
+    let is_braked = outage_since.is_some_and(|since| times.now.since(since) < OUTAGE_GRACE_PERIOD);
     // Hosts show only every 2.5 seconds that they are alive.
-    let critical_after = times.critical_after.max(SILENT);
-    let status = |host: &Seen| match host.silence {
+    let critical_after = times.critical_after.max(SILENCE_THRESHOLD);
+    let status = |host: &ObservedHost| match host.silence {
         Some(silence) if silence < critical_after => Some(CheckStatus::Passing),
         Some(_) | None => (!is_braked && is_silent(host, critical_after)).then_some(CheckStatus::Critical),
     };
     Plan {
         statuses: hosts.iter().map(status).collect(),
-        removed: hosts.iter().map(|host| host.is_autoscaled && is_silent(host, REMOVED_AFTER)).collect(),
+        removed: hosts.iter().map(|host| host.is_autoscaled && is_silent(host, REMOVAL_DELAY)).collect(),
         silent,
         critical: hosts.len() - passing,
-        many_since,
+        outage_since,
     }
 }
 
@@ -300,18 +311,18 @@ async fn remove(deps: &LeaderDeps, name: &str) -> Result<(), String> {
     let (by, from) = ("autoscaling", deps.consensus.identity().name.as_str());
     let remove = RemoveAgent { name, now_ms: deps.clock.wall().as_millis(), by, from };
     deps.consensus.propose(&remove).await.map_err(|error| chain(&error))?;
-    let what = format!("agent {name}: silent for {} s", REMOVED_AFTER.as_secs());
+    let what = format!("agent {name}: silent for {} s", REMOVAL_DELAY.as_secs());
     let (who, from) = (by.to_owned(), from.to_owned());
-    deps.audit.logged(&Event { event: event::AGENT_REMOVE, who, from, what, outcome: Outcome::Done });
+    deps.audit.log_only(&Event { event: event::AGENT_REMOVE, who, from, what, outcome: Outcome::Done });
     Ok(())
 }
 
-impl Due {
+impl HostChange {
     async fn write(&self, deps: &LeaderDeps) -> Result<(), String> {
         let consensus = &deps.consensus;
         let (host, update, is_report) = match self {
-            Due::Update { host, update, is_report } => (host, update, is_report),
-            Due::Removal(name) => return remove(deps, name).await,
+            HostChange::Update { host, update, is_report } => (host, update, is_report),
+            HostChange::Removal(name) => return remove(deps, name).await,
         };
         if *is_report {
             // A report changes nothing if the host was removed in the meantime. A registration would add it again.
@@ -341,19 +352,19 @@ mod tests {
     }
 
     /// Returns the plan of a leader whose term began at 0.
-    fn planned(now: u64, many_since: Option<u64>, hosts: &[(Option<u64>, CheckStatus)]) -> Plan {
+    fn planned(now: u64, outage_since: Option<u64>, hosts: &[(Option<u64>, CheckStatus)]) -> Plan {
         let times = Times {
             now: at(now),
-            counts_from: at(0),
-            many_since: many_since.map(at),
+            observed_since: at(0),
+            outage_since: outage_since.map(at),
             critical_after: Duration::from_secs(8),
         };
-        let seen = |(silence, status): &(Option<u64>, CheckStatus)| Seen {
+        let seen = |(silence, status): &(Option<u64>, CheckStatus)| ObservedHost {
             silence: silence.map(Duration::from_secs),
             is_critical: *status == Critical,
             is_autoscaled: false,
         };
-        plan(&hosts.iter().map(seen).collect::<Vec<Seen>>(), times)
+        plan(&hosts.iter().map(seen).collect::<Vec<ObservedHost>>(), times)
     }
 
     #[test]
@@ -382,8 +393,9 @@ mod tests {
     fn a_shorter_limit_does_not_make_a_host_critical_between_two_heartbeats() {
         for (silence, expected) in [(4, Passing), (5, Critical)] {
             let critical_after = Duration::from_secs(1);
-            let times = Times { now: at(100), counts_from: at(0), many_since: None, critical_after };
-            let host = Seen { silence: Some(Duration::from_secs(silence)), is_critical: false, is_autoscaled: false };
+            let times = Times { now: at(100), observed_since: at(0), outage_since: None, critical_after };
+            let host =
+                ObservedHost { silence: Some(Duration::from_secs(silence)), is_critical: false, is_autoscaled: false };
             assert_eq!(plan(&[host], times).statuses, [Some(expected)], "silent for {silence} s");
         }
     }
@@ -410,7 +422,7 @@ mod tests {
             let plan = planned(100, before, &hosts);
             let turned = hosts.iter().zip(&plan.statuses);
             let turned = turned.filter(|((_, before), status)| *before == Passing && **status == Some(Critical));
-            assert_eq!((plan.many_since, turned.count() > 0), (since.map(at), turns), "{hosts:?} {before:?}");
+            assert_eq!((plan.outage_since, turned.count() > 0), (since.map(at), turns), "{hosts:?} {before:?}");
         }
     }
 
@@ -427,19 +439,19 @@ mod tests {
         ];
         for (counts_from, now, silence, is_autoscaled, expected) in table {
             let critical_after = Duration::from_secs(8);
-            let times = Times { now: at(now), counts_from: at(counts_from), many_since: None, critical_after };
-            let host = Seen { silence: silence.map(Duration::from_secs), is_critical: true, is_autoscaled };
+            let times = Times { now: at(now), observed_since: at(counts_from), outage_since: None, critical_after };
+            let host = ObservedHost { silence: silence.map(Duration::from_secs), is_critical: true, is_autoscaled };
             assert_eq!(plan(&[host], times).removed, [expected], "{host:?} {times:?}");
         }
     }
 
     #[test]
     fn a_critical_host_keeps_the_time_at_which_it_was_heard_last() {
-        let problem_at = |known: &Known<'_>, heard_ms| problem(known, Some(Critical), heard_ms);
-        let output = problem_at(&Known::default(), 1_000);
+        let problem_at = |known: &CatalogRows<'_>, heard_ms| critical_output(known, Some(Critical), heard_ms);
+        let output = problem_at(&CatalogRows::default(), 1_000);
         assert_eq!(heard_at(&output), Some("1970-01-01T00:00:01.000Z"));
         let check = Check { status: Critical, output: &output, ..Check::default() };
-        let known = Known { check: Some(check), ..Known::default() };
+        let known = CatalogRows { check: Some(check), ..CatalogRows::default() };
         assert_eq!(problem_at(&known, 9_000), output);
         assert_eq!(heard_at(UNREACHABLE), None, "a member");
     }
@@ -453,7 +465,7 @@ mod tests {
             ((Some(0), Critical), true),
         ];
         for ((silence, status), expected) in table {
-            let seen = Seen {
+            let seen = ObservedHost {
                 silence: silence.map(Duration::from_secs),
                 is_critical: status == Critical,
                 is_autoscaled: false,
@@ -465,14 +477,14 @@ mod tests {
     #[test]
     fn a_host_has_the_address_from_which_it_joined_until_it_registers_another_one() {
         let agent = AgentHost { name: "web7", spki: [0xab; 32], from: "10.0.0.7 on n1", ..AgentHost::default() };
-        let joined = host(&agent, &Known::default(), None, String::new());
+        let joined = host(&agent, &CatalogRows::default(), None, String::new());
         let id = "abababab-abab-8bab-abab-abababababab";
         assert_eq!((joined.address.as_str(), joined.uuid.as_str()), ("10.0.0.7", id));
-        let update = joined.update(&Known::default()).unwrap().unwrap();
+        let update = joined.update(&CatalogRows::default()).unwrap().unwrap();
         assert_eq!(update.status, Passing, "it has just joined");
         let node = |id| Node { name: "web7", id, address: "10.0.0.8", ..Node::default() };
         for (id, expected) in [(id, "10.0.0.8"), ("", "10.0.0.7")] {
-            let known = Known { node: Some(node(id)), ..Known::default() };
+            let known = CatalogRows { node: Some(node(id)), ..CatalogRows::default() };
             assert_eq!(host(&agent, &known, None, String::new()).address, expected, "{id}");
         }
     }

@@ -9,43 +9,43 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Pause between two checks whether a member is waiting for a comparison.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The first comparison of a term comes earlier than the others. A cluster with frequent elections is therefore compared as well.
-const FIRST: Duration = Duration::from_secs(60);
+const INITIAL_DELAY: Duration = Duration::from_secs(60);
 /// Minimum pause before a member that got no result is compared again.
-const ASKED_AGAIN: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
-    let mut duty = Duty { compared: deps.consensus.comparison().comparisons(), deps, told: None };
+    let mut duty = ComparisonTask { compared: deps.consensus.comparison().comparisons(), deps, last_error: None };
     duty.compared.mark_unchanged();
-    stop.run_until_cancelled(duty.go_on()).await;
+    stop.run_until_cancelled(duty.run_loop()).await;
 }
 
-struct Duty {
+struct ComparisonTask {
     deps: LeaderDeps,
     compared: tokio::sync::watch::Receiver<Option<Comparison>>,
     /// The error of the last comparison. A repeated error is not logged again.
-    told: Option<String>,
+    last_error: Option<String>,
 }
 
-impl Duty {
-    async fn go_on(&mut self) {
+impl ComparisonTask {
+    async fn run_loop(&mut self) {
         let every = self.deps.compare_every;
         let began = Instant::now();
-        let mut due = every.map(|every| began + every.min(FIRST));
+        let mut due = every.map(|every| began + every.min(INITIAL_DELAY));
         let mut not_before = began;
         loop {
-            let asked = self.deps.consensus.comparison().poll_members().await && Instant::now() >= not_before;
-            if asked || due.is_some_and(|due| Instant::now() >= due) {
+            let requested = self.deps.consensus.comparison().poll_members().await && Instant::now() >= not_before;
+            if requested || due.is_some_and(|due| Instant::now() >= due) {
                 self.compare().await;
                 due = every.map(|every| Instant::now() + every);
-                not_before = Instant::now() + ASKED_AGAIN;
+                not_before = Instant::now() + RETRY_DELAY;
             }
             tokio::select! {
                 // The sender lives as long as this node's consensus.
                 _ = self.compared.changed() => self.audit(),
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
     }
@@ -56,10 +56,10 @@ impl Duty {
             Ok(_) | Err(CompareError::Version { .. } | CompareError::NoLeader) => None,
             Err(error) => Some(error.to_string()),
         };
-        if let Some(error) = failed.as_ref().filter(|_| failed != self.told) {
+        if let Some(error) = failed.as_ref().filter(|_| failed != self.last_error) {
             tracing::warn!(error, "the states of the members were not compared");
         }
-        self.told = failed;
+        self.last_error = failed;
     }
 
     fn audit(&mut self) {

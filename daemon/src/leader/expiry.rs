@@ -8,18 +8,18 @@ use konsul_state::{AclWrite, PruneAudit, StateError, VERSION_OF_SESSIONS, View};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-const ROUND: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The kinds of expired data that were found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Due {
+struct ExpiredData {
     tokens: bool,
     audit: bool,
 }
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
-    while stop.run_until_cancelled(tokio::time::sleep(ROUND)).await.is_some() {
+    while stop.run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
         if let Err(error) = round(&deps).await {
             tracing::warn!(error, "expired tokens and old rows of the audit were not deleted; the leader tries again");
         }
@@ -28,14 +28,14 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
 
 async fn round(deps: &LeaderDeps) -> Result<(), String> {
     let now_ms = deps.clock.wall().as_millis();
-    let forget_ms = deps.audit_keep.map_or(0, |keep| now_ms.saturating_sub(millis(keep)));
+    let forget_ms = deps.audit_retention.map_or(0, |keep| now_ms.saturating_sub(millis(keep)));
     let permit = deps.consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
     let view = deps.consensus.view(&permit).map_err(|error| chain(&error))?;
     if view.cluster_version().map_err(|error| chain(&error))? < VERSION_OF_SESSIONS {
         return Ok(());
     }
     // Reading may block for long, because there may be very many tokens.
-    let due = tokio::task::spawn_blocking(move || look(&view, now_ms, forget_ms)).await;
+    let due = tokio::task::spawn_blocking(move || find_expired(&view, now_ms, forget_ms)).await;
     let due = due.map_err(|error| error.to_string())?.map_err(|error| chain(&error))?;
     let mut is_due = due.tokens;
     while is_due {
@@ -47,9 +47,9 @@ async fn round(deps: &LeaderDeps) -> Result<(), String> {
     Ok(())
 }
 
-fn look(view: &View, now_ms: u64, forget_ms: u64) -> Result<Due, StateError> {
+fn find_expired(view: &View, now_ms: u64, forget_ms: u64) -> Result<ExpiredData, StateError> {
     let has_expired = |expires_ms| expires_ms != 0 && expires_ms <= now_ms;
     let tokens = view.acl_tokens()?.iter().any(|row| has_expired(row.value.expires_ms));
     let audit = forget_ms > 0 && view.audit(None, usize::MAX)?.iter().any(|row| row.event.time_ms < forget_ms);
-    Ok(Due { tokens, audit })
+    Ok(ExpiredData { tokens, audit })
 }

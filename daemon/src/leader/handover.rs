@@ -6,15 +6,15 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Pause between two checks.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Pause after a failed transfer, because each attempt costs this leader its lease.
-const AGAIN: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(consensus: Consensus, stop: CancellationToken) {
-    let mut pause = LOOK;
+    let mut pause = POLL_INTERVAL;
     while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
-        pause = LOOK;
+        pause = POLL_INTERVAL;
         // This leader works, or no other one is better.
         let Some((fault, moved)) = consensus.membership().step_down_if_faulty().await else { continue };
         let (fault, better) = match fault {
@@ -30,7 +30,7 @@ pub(super) async fn run(consensus: Consensus, stop: CancellationToken) {
             Err(error) => {
                 tracing::warn!(%error, "{fault}, but leadership was not transferred to a member with \
                                         {better}; the leader tries again");
-                pause = AGAIN;
+                pause = RETRY_DELAY;
             }
         }
     }

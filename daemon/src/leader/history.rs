@@ -8,15 +8,15 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Pause between two checks of the space.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(consensus: Consensus, stop: CancellationToken) {
-    while stop.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
+    while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
         if !consensus.member_disks().lacks_space().await {
             continue;
         }
-        match empty(&consensus).await {
+        match clear_history(&consensus).await {
             Ok(true) => tracing::warn!("the history of keys was emptied, because there is no space for new data"),
             Ok(false) => {}
             Err(error) => tracing::warn!(error, "the history of keys was not emptied; the leader tries again"),
@@ -25,7 +25,7 @@ pub(super) async fn run(consensus: Consensus, stop: CancellationToken) {
 }
 
 /// Removes all old values. Returns whether there were any.
-async fn empty(consensus: &Consensus) -> Result<bool, String> {
+async fn clear_history(consensus: &Consensus) -> Result<bool, String> {
     if !has_changes(consensus).map_err(|error| chain(&error))? {
         return Ok(false);
     }

@@ -8,8 +8,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// Pause between two requests to a member. It doubles from a short one, because a new member may still be starting.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct MemberAddresses {
@@ -35,13 +35,13 @@ impl MemberAddresses {
                 member.wanted = wanted;
             }
             member.due = Some(now + member.pause);
-            member.pause = (member.pause * 2).min(PAUSE_MAX);
+            member.pause = (member.pause * 2).min(POLL_INTERVAL_MAX);
         }
         for id in servers.iter().filter(|server| server.leader || server.alive).map(|server| server.id) {
             let member = self.members.entry(id).or_insert(Member {
                 wanted: WantedAddress::Unknown,
                 due: Some(now),
-                pause: PAUSE_MIN,
+                pause: POLL_INTERVAL_MIN,
             });
             if member.due.take_if(|due| *due <= now).is_some() {
                 let own = own.clone();

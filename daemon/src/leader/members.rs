@@ -21,20 +21,25 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Pause between two rounds: the interval of autopilot.
-const ROUND: Duration = Duration::from_millis(100);
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause before autopilot has published its first report.
-const FIRST: Duration = Duration::from_millis(5);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
-    let mut duty =
-        Duty { deps, addresses: MemberAddresses::default(), has_caught_up: false, members: None, reported: None };
+    let mut duty = MemberRegistrar {
+        deps,
+        addresses: MemberAddresses::default(),
+        has_caught_up: false,
+        members: None,
+        last_error: None,
+    };
     while let Some(pause) = stop.run_until_cancelled(duty.round()).await {
         stop.run_until_cancelled(tokio::time::sleep(pause)).await;
     }
 }
 
-struct Duty {
+struct MemberRegistrar {
     deps: LeaderDeps,
     addresses: MemberAddresses,
     /// Whether this node has applied everything that earlier leaders wrote.
@@ -42,7 +47,7 @@ struct Duty {
     /// The names of the members when the catalog was last cleaned up.
     members: Option<BTreeSet<String>>,
     /// The error of the last round. A repeated error is not logged again.
-    reported: Option<String>,
+    last_error: Option<String>,
 }
 
 /// A change of a host in the catalog.
@@ -52,7 +57,7 @@ pub(super) struct Update {
     /// Whether the catalog has the host under the id of an earlier one with this name.
     replaces_other: bool,
     /// The data of the host that clients registered; `None`: the host is unchanged, and only its service or its check is written.
-    kept: Option<ClientData>,
+    client_data: Option<ClientData>,
 }
 
 /// Data of a member that clients registered. The id and the addresses come from the cluster.
@@ -64,7 +69,7 @@ struct ClientData {
 
 /// The rows of a host in the catalog.
 #[derive(Debug, Default)]
-pub(super) struct Known<'v> {
+pub(super) struct CatalogRows<'v> {
     pub(super) node: Option<Node<'v>>,
     pub(super) service: Option<Service<'v>>,
     pub(super) check: Option<Check<'v>>,
@@ -81,23 +86,23 @@ pub(super) struct Host {
     /// `None`: unchanged, because the leader does not know the health yet.
     pub(super) status: Option<CheckStatus>,
     /// The output of the check while the host is critical.
-    pub(super) problem: String,
+    pub(super) critical_output: String,
 }
 
-impl Duty {
+impl MemberRegistrar {
     /// Updates the catalog. Returns the pause before the next round.
     async fn round(&mut self) -> Duration {
         let membership = self.deps.consensus.membership();
-        let Some(report) = membership.report().await else { return FIRST };
+        let Some(report) = membership.report().await else { return STARTUP_POLL_INTERVAL };
         let failed = match Report::decode(&report) {
             Ok(report) => self.register(&report).await.err(),
             Err(error) => Some(error.to_string()),
         };
-        if let Some(error) = failed.as_ref().filter(|_| failed != self.reported) {
+        if let Some(error) = failed.as_ref().filter(|_| failed != self.last_error) {
             tracing::warn!(error, "the members were not written to the catalog; the leader tries again");
         }
-        self.reported = failed;
-        ROUND
+        self.last_error = failed;
+        ROUND_INTERVAL
     }
 
     async fn register(&mut self, report: &Report) -> Result<(), String> {
@@ -113,8 +118,8 @@ impl Duty {
         self.addresses.refresh(&self.deps.address, &report.servers);
         for server in report.servers.iter().filter(|server| !is_replaced(server, &report.servers)) {
             let mut host = Host::of(server, cluster_id, self.deps.critical_after);
-            let update = look(&consensus, |view| {
-                let known = Known::of(view, &host.name)?;
+            let update = read_state(&consensus, |view| {
+                let known = CatalogRows::of(view, &host.name)?;
                 host.set_address(self.addresses.wanted(server.id), &known);
                 host.update(&known)
             });
@@ -138,7 +143,7 @@ impl Duty {
     /// Deregisters the hosts of former members.
     async fn remove_others(&self, members: &BTreeSet<String>) -> Result<(), String> {
         let consensus = &self.deps.consensus;
-        for name in look(consensus, |view| former_members(view, members))? {
+        for name in read_state(consensus, |view| former_members(view, members))? {
             tracing::info!(member = name, "a removed member was deregistered from the catalog");
             propose(consensus, &CatalogWrite::Deregister(Deregistration { node: &name, service_id: "", check_id: "" }))
                 .await?;
@@ -154,7 +159,7 @@ fn is_replaced(server: &ServerReport, servers: &[ServerReport]) -> bool {
 }
 
 /// Reads from the state.
-fn look<T>(consensus: &Consensus, read: impl FnOnce(&View) -> Result<T, StateError>) -> Result<T, String> {
+fn read_state<T>(consensus: &Consensus, read: impl FnOnce(&View) -> Result<T, StateError>) -> Result<T, String> {
     consensus.state().view().and_then(|view| read(&view)).map_err(|error| chain(&error))
 }
 
@@ -174,9 +179,9 @@ fn former_members(view: &View, members: &BTreeSet<String>) -> Result<Vec<String>
     Ok(former)
 }
 
-impl<'v> Known<'v> {
-    pub(super) fn of(view: &'v View, name: &str) -> Result<Known<'v>, StateError> {
-        Ok(Known {
+impl<'v> CatalogRows<'v> {
+    pub(super) fn of(view: &'v View, name: &str) -> Result<CatalogRows<'v>, StateError> {
+        Ok(CatalogRows {
             node: view.node(name)?.map(|row| row.value),
             service: view.service(name, SERVICE)?.map(|row| row.value),
             check: view.check(name, SERF_HEALTH)?.map(|row| row.value),
@@ -237,17 +242,17 @@ impl Host {
             port: Some(port.parse().unwrap_or(0)),
             name: info.name,
             status,
-            problem: UNREACHABLE.to_owned(),
+            critical_output: UNREACHABLE.to_owned(),
         }
     }
 
     /// Replaces the address for other nodes by the one for the catalog.
-    fn set_address(&mut self, wanted: WantedAddress, known: &Known<'_>) {
+    fn set_address(&mut self, wanted: WantedAddress, known: &CatalogRows<'_>) {
         let registered = known.node.as_ref().filter(|node| node.id.eq_ignore_ascii_case(&self.uuid));
         match (wanted, registered) {
             (WantedAddress::Own(ip), _) => self.address = ip.to_string(),
             (WantedAddress::Unknown, Some(node)) => node.address.clone_into(&mut self.address),
-            (WantedAddress::Unknown, None) | (WantedAddress::OfPeer, _) => {}
+            (WantedAddress::Unknown, None) | (WantedAddress::SameAsPeer, _) => {}
         }
     }
 
@@ -280,7 +285,7 @@ impl Host {
             status,
             output: match status {
                 CheckStatus::Passing | CheckStatus::Warning => "Agent alive and reachable",
-                CheckStatus::Critical => self.problem.as_str(),
+                CheckStatus::Critical => self.critical_output.as_str(),
             },
             origin: Origin::Cluster,
             ..Check::default()
@@ -288,20 +293,20 @@ impl Host {
     }
 
     /// Returns the necessary changes, or `None` if the catalog is up to date.
-    pub(super) fn update(&self, known: &Known<'_>) -> Result<Option<Update>, StateError> {
+    pub(super) fn update(&self, known: &CatalogRows<'_>) -> Result<Option<Update>, StateError> {
         let before = known.check.as_ref().map(|check| check.status);
         // A host without a check has just joined, so it must be alive.
         let status = self.status.or(before).unwrap_or(CheckStatus::Passing);
-        let kept = known.node.as_ref().map(ClientData::of).unwrap_or_default();
-        let is_same_host = known.node.as_ref() == Some(&self.node(&kept));
+        let client_data = known.node.as_ref().map(ClientData::of).unwrap_or_default();
+        let is_same_host = known.node.as_ref() == Some(&self.node(&client_data));
         let is_same = is_same_host
             && self.service().is_none_or(|service| known.service == Some(service))
             && known.check.as_ref() == Some(&self.check(status));
         let has_other_id =
             known.node.as_ref().is_some_and(|node| !node.id.is_empty() && !node.id.eq_ignore_ascii_case(&self.uuid));
         let replaces_other = has_other_id && before.is_some_and(|status| status != CheckStatus::Critical);
-        let kept = (!is_same_host).then_some(kept);
-        Ok((!is_same).then_some(Update { status, replaces_other, kept }))
+        let client_data = (!is_same_host).then_some(client_data);
+        Ok((!is_same).then_some(Update { status, replaces_other, client_data }))
     }
 
     pub(super) async fn write(&self, consensus: &Consensus, update: &Update) -> Result<(), String> {
@@ -314,8 +319,8 @@ impl Host {
         }
         let nothing = ClientData::default();
         let registration = Registration {
-            node: self.node(update.kept.as_ref().unwrap_or(&nothing)),
-            skip_node_update: update.kept.is_none(),
+            node: self.node(update.client_data.as_ref().unwrap_or(&nothing)),
+            skip_node_update: update.client_data.is_none(),
             service: self.service(),
             checks: vec![self.check(update.status)],
             ..Registration::default()
@@ -328,7 +333,7 @@ impl Host {
 mod tests {
     use super::*;
 
-    const AFTER: Duration = Duration::from_secs(8);
+    const CRITICAL_THRESHOLD: Duration = Duration::from_secs(8);
 
     fn server(id: u64, name: &str, alive: bool, silent_s: u64) -> ServerReport {
         ServerReport {
@@ -349,19 +354,19 @@ mod tests {
     }
 
     fn host(alive: bool, silent_s: u64) -> Host {
-        Host::of(&server(2, "n2", alive, silent_s), [7; 16], AFTER)
+        Host::of(&server(2, "n2", alive, silent_s), [7; 16], CRITICAL_THRESHOLD)
     }
 
     #[test]
-    fn of_members_with_one_name_the_catalog_has_the_newest() {
+    fn the_catalog_has_the_newest_of_members_with_the_same_name() {
         let servers = [server(1, "n1", true, 0), server(2, "n2", false, 60), server(4, "N2", true, 0)];
         let kept = servers.iter().filter(|server| !is_replaced(server, &servers)).map(|server| server.id);
         assert_eq!(kept.collect::<Vec<_>>(), [1, 4]);
     }
 
-    fn known(host: &Host, status: CheckStatus) -> Known<'_> {
+    fn known(host: &Host, status: CheckStatus) -> CatalogRows<'_> {
         static NOTHING: ClientData = ClientData { tagged_addresses: Vec::new(), meta: Vec::new() };
-        Known { node: Some(host.node(&NOTHING)), service: host.service(), check: Some(host.check(status)) }
+        CatalogRows { node: Some(host.node(&NOTHING)), service: host.service(), check: Some(host.check(status)) }
     }
 
     #[test]
@@ -379,7 +384,7 @@ mod tests {
         for (alive, silent_s, before, expected) in table {
             let host = host(alive, silent_s);
             let update = host.update(&known(&host, before)).unwrap();
-            let expected = expected.map(|status| Update { status, replaces_other: false, kept: None });
+            let expected = expected.map(|status| Update { status, replaces_other: false, client_data: None });
             assert_eq!(update, expected, "alive {alive}, silent for {silent_s} s, {before:?} before");
         }
     }
@@ -387,9 +392,9 @@ mod tests {
     #[test]
     fn a_new_member_is_registered_and_one_that_moved_is_registered_again() {
         let host = host(false, 0);
-        let kept = Some(ClientData::default());
-        let new = Some(Update { status: CheckStatus::Passing, replaces_other: false, kept });
-        assert_eq!(host.update(&Known::default()).unwrap(), new);
+        let client_data = Some(ClientData::default());
+        let new = Some(Update { status: CheckStatus::Passing, replaces_other: false, client_data });
+        assert_eq!(host.update(&CatalogRows::default()).unwrap(), new);
         let mut moved = known(&host, CheckStatus::Passing);
         moved.node.as_mut().unwrap().address = "10.0.0.9";
         assert_eq!(host.update(&moved).unwrap(), new);
@@ -402,11 +407,11 @@ mod tests {
     fn metadata_that_clients_registered_for_a_member_is_kept() {
         let host = host(true, 0);
         let of_client = Node { name: "n2", address: "10.0.0.9", meta: Some(vec![("rack", "r1")]), ..Node::default() };
-        let known = Known { node: Some(of_client), ..known(&host, CheckStatus::Passing) };
-        let kept = host.update(&known).unwrap().unwrap().kept.unwrap();
+        let known = CatalogRows { node: Some(of_client), ..known(&host, CheckStatus::Passing) };
+        let kept = host.update(&known).unwrap().unwrap().client_data.unwrap();
         let node = host.node(&kept);
         assert_eq!((node.address, node.meta.as_deref()), ("10.0.0.2", Some(&[SEGMENT, ("rack", "r1")][..])));
-        let settled = Known { node: Some(node), ..known };
+        let settled = CatalogRows { node: Some(node), ..known };
         assert_eq!(host.update(&settled).unwrap(), None, "the leader and the client do not write in turn");
     }
 
@@ -435,7 +440,7 @@ mod tests {
         let before = Host { address: "10.9.0.2".to_owned(), ..host(true, 0) };
         let own = WantedAddress::Own([10, 8, 0, 2].into());
         for (wanted, expected) in
-            [(WantedAddress::Unknown, "10.9.0.2"), (WantedAddress::OfPeer, "10.0.0.2"), (own, "10.8.0.2")]
+            [(WantedAddress::Unknown, "10.9.0.2"), (WantedAddress::SameAsPeer, "10.0.0.2"), (own, "10.8.0.2")]
         {
             let mut host = host(true, 0);
             host.set_address(wanted, &known(&before, CheckStatus::Passing));

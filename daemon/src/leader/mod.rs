@@ -25,7 +25,7 @@ pub use members::CONSUL_VERSION;
 use crate::clock::Clock;
 use crate::cluster::audit::Audit;
 use crate::cluster::catalog_address::OwnAddress;
-use crate::cluster::identity::Authority;
+use crate::cluster::identity::ClusterCa;
 use crate::cluster::liveness::AgentLiveness;
 use crate::issuer::Issuer;
 use crate::metrics::Metrics;
@@ -42,15 +42,15 @@ pub struct LeaderDeps {
     pub audit: Audit,
     pub clock: Clock,
     /// The number of voters that the configuration names; 0: none.
-    pub seats: usize,
+    pub configured_voters: usize,
     /// A host that has been silent for this long is critical in the catalog.
     pub critical_after: Duration,
     /// Pause between two comparisons of the members' states; `None`: they are compared only on request.
     pub compare_every: Option<Duration>,
     /// Retention of audit rows; `None`: until the maximum number is reached.
-    pub audit_keep: Option<Duration>,
+    pub audit_retention: Option<Duration>,
     /// The cluster's own CA; `None`: the nodes use certificates from the operator, or none.
-    pub authority: Option<Authority>,
+    pub ca: Option<ClusterCa>,
     /// The issuer, whose signing keys are rotated.
     pub issuer: Issuer,
     /// When each agent was heard last.
@@ -69,10 +69,10 @@ pub(crate) struct LeaderTerm {
 
 /// The pause after which a leader checks again whether it leads. Changes of its role are signalled, but not that it loses or regains contact
 /// with its majority.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl LeaderTerm {
-    fn begin(deps: LeaderDeps, term: u64, seen: autopilot::SeenBefore) -> LeaderTerm {
+    fn begin(deps: LeaderDeps, term: u64, seen: autopilot::SavedTracker) -> LeaderTerm {
         let term = LeaderTerm { deps, term, stop: CancellationToken::new(), tasks: TaskTracker::new() };
         tracing::info!(term = term.term, "this node is the leader and starts its duties");
         term.tasks.spawn(autopilot::run(term.deps.clone(), term.term, term.stop.clone(), seen));
@@ -85,8 +85,8 @@ impl LeaderTerm {
         term.tasks.spawn(handover::run(term.deps.consensus.clone(), term.stop.clone()));
         term.tasks.spawn(history::run(term.deps.consensus.clone(), term.stop.clone()));
         term.tasks.spawn(expiry::run(term.deps.clone(), term.stop.clone()));
-        if let Some(authority) = term.deps.authority.clone() {
-            term.tasks.spawn(ca::run(authority, term.stop.clone()));
+        if let Some(ca) = term.deps.ca.clone() {
+            term.tasks.spawn(ca::run(ca, term.stop.clone()));
             term.tasks.spawn(signing_keys::run(term.deps.issuer.clone(), term.stop.clone()));
         }
         term
@@ -104,7 +104,7 @@ impl LeaderTerm {
 /// Starts and ends terms until `stop`.
 pub async fn run(deps: LeaderDeps, stop: CancellationToken) {
     let mut leading: Option<LeaderTerm> = None;
-    let seen = autopilot::SeenBefore::default();
+    let seen = autopilot::SavedTracker::default();
     let mut changes = deps.consensus.leadership_changes();
     loop {
         let term = deps.consensus.leading_term();
@@ -122,7 +122,7 @@ pub async fn run(deps: LeaderDeps, stop: CancellationToken) {
         }
         tokio::select! {
             () = stop.cancelled() => break,
-            () = tokio::time::sleep(LOOK), if is_leader => {}
+            () = tokio::time::sleep(POLL_INTERVAL), if is_leader => {}
             _ = changes.changed() => {}
         }
     }

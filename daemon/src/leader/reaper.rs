@@ -2,8 +2,8 @@
 //! Only the time counts in which the host can report: the check of a silent host may have passed meanwhile.
 
 use super::LeaderDeps;
-use super::agents::SILENT;
-use crate::checks::{Job, REBOOTED};
+use super::agents::SILENCE_THRESHOLD;
+use crate::checks::{Job, REBOOT_OUTPUT};
 use crate::clock::Timestamp;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
@@ -16,14 +16,14 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Pause between two searches for such services.
-const ROUND: Duration = Duration::from_secs(30);
+const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// The minimum of `DeregisterCriticalServiceAfter`.
-const AFTER_MIN: Duration = Duration::from_secs(60);
+const DEREGISTER_DELAY_MIN: Duration = Duration::from_secs(60);
 
 /// Runs until `stop`, the end of the term. A new leader starts to count again.
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
-    let mut critical = Critical::default();
-    while stop.run_until_cancelled(tokio::time::sleep(ROUND)).await.is_some() {
+    let mut critical = CriticalChecks::default();
+    while stop.run_until_cancelled(tokio::time::sleep(SCAN_INTERVAL)).await.is_some() {
         if let Err(error) = round(&deps, &mut critical).await {
             tracing::warn!(error, "the search for services that stay critical failed; the leader tries again");
         }
@@ -32,7 +32,7 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
 
 /// The failures of checks, with the time at which the leader first saw each.
 #[derive(Debug, Default)]
-struct Critical(BTreeMap<Failure, Timestamp>);
+struct CriticalChecks(BTreeMap<Failure, Timestamp>);
 
 /// One uninterrupted period in which a check is critical. A check that has passed or was registered again between two searches has another one.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,7 +72,7 @@ impl Failure {
 
 /// A service to deregister, and the check that is the reason.
 #[derive(Debug, PartialEq, Eq)]
-struct Due {
+struct DueService {
     node: String,
     service_id: String,
     service_name: String,
@@ -81,13 +81,13 @@ struct Due {
     modify_index: u64,
 }
 
-async fn round(deps: &LeaderDeps, critical: &mut Critical) -> Result<(), String> {
+async fn round(deps: &LeaderDeps, critical: &mut CriticalChecks) -> Result<(), String> {
     let permit = deps.consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
     let view = deps.consensus.view(&permit).map_err(|error| chain(&error))?;
     let now = deps.clock.now();
     let mut known = std::mem::take(critical);
     let agents = deps.agents.clone();
-    let is_heard = move |host: &str| agents.silence(host).is_some_and(|silence| silence < SILENT);
+    let is_heard = move |host: &str| agents.silence(host).is_some_and(|silence| silence < SILENCE_THRESHOLD);
     // Searching may block for long, because there may be very many checks.
     let looked = tokio::task::spawn_blocking(move || known.due(&view, now, is_heard).map(|due| (known, due)));
     let due;
@@ -95,7 +95,7 @@ async fn round(deps: &LeaderDeps, critical: &mut Critical) -> Result<(), String>
     for due in due {
         let removed = deps.consensus.propose(&due.ops()).await.map_err(|error| chain(&error))?;
         if removed.outcome.is_ok() {
-            let Due { node, service_id, check_id, .. } = &due;
+            let DueService { node, service_id, check_id, .. } = &due;
             tracing::info!(
                 node,
                 service = service_id,
@@ -107,11 +107,16 @@ async fn round(deps: &LeaderDeps, critical: &mut Critical) -> Result<(), String>
     Ok(())
 }
 
-impl Critical {
+impl CriticalChecks {
     /// Returns the services whose time is over, each with one of its checks. `is_heard`: whether the agent with this name is alive now.
-    fn due(&mut self, view: &View, now: Timestamp, is_heard: impl Fn(&str) -> bool) -> Result<Vec<Due>, StateError> {
+    fn due(
+        &mut self,
+        view: &View,
+        now: Timestamp,
+        is_heard: impl Fn(&str) -> bool,
+    ) -> Result<Vec<DueService>, StateError> {
         let mut still = BTreeMap::new();
-        let mut due: Vec<Due> = Vec::new();
+        let mut due: Vec<DueService> = Vec::new();
         for row in &view.critical_checks()? {
             let check = &row.value;
             let Some(after) = limit(check) else { continue };
@@ -120,7 +125,7 @@ impl Critical {
             still.insert(failure, since);
             let is_known = due.last().is_some_and(|due| due.node == check.node && due.service_id == check.service_id);
             if now.since(since) >= after && !is_known {
-                due.push(Due {
+                due.push(DueService {
                     node: check.node.to_owned(),
                     service_id: check.service_id.to_owned(),
                     service_name: check.service_name.to_owned(),
@@ -136,18 +141,18 @@ impl Critical {
 
 /// Returns how long a service may have this critical check. Returns `None` if there is no limit, or if the check has not failed.
 fn limit(check: &Check<'_>) -> Option<Duration> {
-    let has_failed = check.status == CheckStatus::Critical && check.output != REBOOTED;
+    let has_failed = check.status == CheckStatus::Critical && check.output != REBOOT_OUTPUT;
     if !has_failed || check.service_id.is_empty() || check.job.is_empty() {
         return None;
     }
     let after = Job::decode(check.job)?.deregister_after;
-    (!after.is_zero()).then(|| after.max(AFTER_MIN))
+    (!after.is_zero()).then(|| after.max(DEREGISTER_DELAY_MIN))
 }
 
-impl Due {
+impl DueService {
     /// Returns operations that deregister the service, unless the check has changed since it was read.
     fn ops(&self) -> Vec<TxnOp<'_>> {
-        let Due { node, service_id, service_name, check_id, modify_index } = self;
+        let DueService { node, service_id, service_name, check_id, modify_index } = self;
         let check = Check { node, id: check_id, ..Check::default() };
         let service = Service { id: service_id, name: service_name, ..Service::default() };
         let remove = |verb, row| TxnOp::Catalog(CatalogOp { verb, row });
@@ -184,7 +189,7 @@ mod tests {
     struct Cluster {
         scratch: Scratch,
         index: u64,
-        critical: Critical,
+        critical: CriticalChecks,
         _dir: tempfile::TempDir,
     }
 
@@ -192,7 +197,7 @@ mod tests {
         fn new(version: u32) -> Cluster {
             let dir = tempfile::tempdir().unwrap();
             let scratch = Scratch::create(dir.path()).unwrap();
-            let mut cluster = Cluster { scratch, index: 0, critical: Critical::default(), _dir: dir };
+            let mut cluster = Cluster { scratch, index: 0, critical: CriticalChecks::default(), _dir: dir };
             cluster.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version }));
             cluster
         }
@@ -232,8 +237,9 @@ mod tests {
     #[test]
     fn a_check_that_waits_for_its_first_result_after_a_reboot_deregisters_nothing() {
         let job = job(1);
-        let limits = [REBOOTED, "TTL expired"].map(|output| limit(&Check { output, ..check("a", "web", Down, &job) }));
-        assert_eq!(limits, [None, Some(AFTER_MIN)]);
+        let limits =
+            [REBOOT_OUTPUT, "TTL expired"].map(|output| limit(&Check { output, ..check("a", "web", Down, &job) }));
+        assert_eq!(limits, [None, Some(DEREGISTER_DELAY_MIN)]);
     }
 
     #[test]

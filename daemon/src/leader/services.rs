@@ -8,12 +8,12 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Pause between two counts. Each reads the whole catalog, if it has changed.
-const ROUND: Duration = Duration::from_secs(5);
+const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until `stop`, the end of the term. Only the leader has a value for the metric.
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
     let mut counted_at = Index::ZERO;
-    while stop.run_until_cancelled(tokio::time::sleep(ROUND)).await.is_some() {
+    while stop.run_until_cancelled(tokio::time::sleep(COUNT_INTERVAL)).await.is_some() {
         // Without a permit this node has lost leadership, and this duty is about to end.
         let Ok(permit) = deps.consensus.permit(Consistency::Leader).await else { continue };
         match count(&deps, permit, counted_at).await {

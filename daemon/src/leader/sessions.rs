@@ -8,17 +8,17 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of sessions that end in one log entry, because applying it delays all other entries.
-const TOGETHER_MAX: usize = 256;
+const EXPIRY_BATCH_MAX: usize = 256;
 /// Maximum pause between two checks for expired sessions.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// If this process wakes up later than this, it was suspended, and clients could not renew their sessions.
-const LATE: Duration = Duration::from_secs(2);
+const STALL_THRESHOLD: Duration = Duration::from_secs(2);
 /// Pause after an expiry that was not committed.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, term: u64, stop: CancellationToken) {
-    stop.run_until_cancelled(go_on(&deps, term)).await;
+    stop.run_until_cancelled(run_loop(&deps, term)).await;
     let times = deps.consensus.state().session_times();
     if deps.consensus.status().role == Role::Leader {
         // The leader has lost contact with its majority, perhaps only for a moment. Its term may continue.
@@ -28,19 +28,19 @@ pub(super) async fn run(deps: LeaderDeps, term: u64, stop: CancellationToken) {
     }
 }
 
-async fn go_on(deps: &LeaderDeps, term: u64) {
+async fn run_loop(deps: &LeaderDeps, term: u64) {
     let state = Arc::clone(deps.consensus.state());
-    while let Err(error) = begin(deps, term).await {
+    while let Err(error) = load_sessions(deps, term).await {
         tracing::warn!(error, "cannot read the sessions, so none expires; the leader tries again");
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let times = state.session_times();
-    let mut told = None;
+    let mut reported = None;
     loop {
-        let expired = times.take_expired(TOGETHER_MAX);
+        let expired = times.take_expired(EXPIRY_BATCH_MAX);
         if !expired.is_empty() {
-            let failed = end(&deps.consensus, term, &expired).await.err();
-            if let Some(error) = failed.as_ref().filter(|_| failed != told) {
+            let failed = end_sessions(&deps.consensus, term, &expired).await.err();
+            if let Some(error) = failed.as_ref().filter(|_| failed != reported) {
                 tracing::warn!(
                     sessions = expired.len(),
                     error,
@@ -48,16 +48,16 @@ async fn go_on(deps: &LeaderDeps, term: u64) {
                 );
             }
             if failed.is_some() {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            told = failed;
+            reported = failed;
             continue;
         }
-        let pause = times.until_next().unwrap_or(LOOK).min(LOOK);
+        let pause = times.until_next().unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL);
         let began = Instant::now();
         tokio::time::sleep(pause).await;
         let late = began.elapsed().saturating_sub(pause);
-        if late > LATE {
+        if late > STALL_THRESHOLD {
             tracing::warn!(?late, "this process was paused; sessions expire later by this time");
             times.exclude_pause(late);
         }
@@ -65,13 +65,13 @@ async fn go_on(deps: &LeaderDeps, term: u64) {
 }
 
 /// Reads the sessions on a blocking thread, so that the threads of consensus are not delayed.
-async fn begin(deps: &LeaderDeps, term: u64) -> Result<(), String> {
+async fn load_sessions(deps: &LeaderDeps, term: u64) -> Result<(), String> {
     let (state, metrics) = (Arc::clone(deps.consensus.state()), deps.metrics.cluster.sessions.clone());
     let read = tokio::task::spawn_blocking(move || state.session_times().begin(term, &metrics, || state.view()));
     read.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-async fn end(consensus: &Consensus, term: u64, expired: &[[u8; 16]]) -> Result<(), String> {
+async fn end_sessions(consensus: &Consensus, term: u64, expired: &[[u8; 16]]) -> Result<(), String> {
     consensus.expire_sessions(term, expired).await.map_err(|error| error.to_string())?;
     // Sessions that had already ended are not reported.
     consensus.state().session_times().ended(expired);

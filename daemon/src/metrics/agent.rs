@@ -13,7 +13,7 @@ pub struct AgentMetrics {
     /// Checks that began too late, because too many others were under way.
     pub late: Counter,
     /// Files with definitions that cannot be used.
-    pub wrong_files: Gauge,
+    pub invalid_files: Gauge,
 }
 
 impl AgentMetrics {
@@ -23,12 +23,12 @@ impl AgentMetrics {
             checks: metric(registry, "agent_checks", "Health checks that this host runs"),
             runs: series(registry, "agent_check_runs", "Results of health checks on this host; a rise of critical means that services fail", "result", ["passing", "warning", "critical"]),
             late: metric(registry, "agent_checks_late", "Health checks that began more than a second late; a rise means that too many slow checks run at once"),
-            wrong_files: metric(registry, "agent_definition_errors", "Mistakes in the files below services.d; their definitions are not in force"),
+            invalid_files: metric(registry, "agent_definition_errors", "Mistakes in the files below services.d; their definitions are not in force"),
         }
     }
 
     /// A check had this result.
-    pub fn ran(&self, result: &'static str) {
+    pub fn count_run(&self, result: &'static str) {
         self.runs.get_or_create(&[("result", result)]).inc();
     }
 }

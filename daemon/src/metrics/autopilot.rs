@@ -42,7 +42,7 @@ impl AutopilotMetrics {
     }
 
     /// Publishes the result of a round. `servers`: each by its id, and whether it is healthy.
-    pub fn show(&self, failure_tolerance: u64, intended_tolerance: u64, servers: &BTreeMap<u64, bool>) {
+    pub fn publish(&self, failure_tolerance: u64, intended_tolerance: u64, servers: &BTreeMap<u64, bool>) {
         self.healthy.set(u64::from(!servers.is_empty() && servers.values().all(|healthy| *healthy)));
         self.failure_tolerance.set(failure_tolerance);
         self.intended_tolerance.set(intended_tolerance);
@@ -50,7 +50,7 @@ impl AutopilotMetrics {
     }
 
     /// This node leads no more, and knows nothing.
-    pub fn forget(&self) {
-        self.show(0, 0, &BTreeMap::new());
+    pub fn reset(&self) {
+        self.publish(0, 0, &BTreeMap::new());
     }
 }

@@ -22,7 +22,7 @@ pub struct BackupMetrics {
     saved_at: Family<OneLabel, SecondsGauge>,
     verified_at: Family<OneLabel, SecondsGauge>,
     archived_index: Gauge,
-    log_kept_at: Family<OneLabel, SecondsGauge>,
+    log_archived_at: Family<OneLabel, SecondsGauge>,
     log_index: Arc<AtomicU64>,
     bytes: Gauge,
     rehearsal_seconds: SecondsGauge,
@@ -42,7 +42,7 @@ impl BackupMetrics {
             saved_at: metric(registry, "backup_last_success_timestamp_seconds", "Time of the last reported backup; writes since then would be lost in a disaster"),
             verified_at: metric(registry, "backup_last_verified_timestamp_seconds", "Time of the last reported test restore; newer backups may be unusable"),
             archived_index: metric(registry, "backup_archived_index", "Log index of the last reported backup"),
-            log_kept_at: metric(registry, "backup_log_kept_timestamp_seconds", "All writes until this time are stored with the backups; present while `snapshot follow` reads from this node"),
+            log_archived_at: metric(registry, "backup_log_kept_timestamp_seconds", "All writes until this time are stored with the backups; present while `snapshot follow` reads from this node"),
             log_index: Arc::default(),
             bytes: metric(registry, "backup_size_bytes", "Size of the last reported backup"),
             rehearsal_seconds: metric(registry, "backup_rehearsal_seconds", "Duration of the last test restore"),
@@ -65,9 +65,9 @@ impl BackupMetrics {
     }
 
     /// Notes that the log is archived up to this entry, and so is everything before this time.
-    pub fn log_kept(&self, index: u64, time_ms: u64) {
+    pub fn record_archived_log(&self, index: u64, time_ms: u64) {
         self.log_index.store(index, Ordering::Relaxed);
-        self.log_kept_at.get_or_create(&LOG).set(std::time::Duration::from_millis(time_ms).as_secs_f64());
+        self.log_archived_at.get_or_create(&LOG).set(std::time::Duration::from_millis(time_ms).as_secs_f64());
     }
 
     /// `(time_ms, took_ms)`: when, and how long it took.

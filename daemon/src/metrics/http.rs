@@ -43,13 +43,13 @@ pub struct Refused {
     /// There was no memory for a body or a response.
     pub memory: Counter,
     /// A web page of another origin wanted to write.
-    pub foreign_page: Counter,
+    pub cross_origin: Counter,
     /// A client of this host used a host name that is not known to lead here.
     pub unknown_host: Counter,
     /// The token of the request is unknown.
     pub unknown_token: Counter,
     /// The client lacks a permission.
-    pub no_right: Counter,
+    pub permission_denied: Counter,
 }
 
 impl Refused {
@@ -64,10 +64,10 @@ impl Refused {
             slow_body: counter("slow_body"),
             slow_reader: counter("slow_reader"),
             memory: counter("memory"),
-            foreign_page: counter("foreign_page"),
+            cross_origin: counter("foreign_page"),
             unknown_host: counter("unknown_host"),
             unknown_token: counter("unknown_token"),
-            no_right: counter("no_right"),
+            permission_denied: counter("no_right"),
         }
     }
 }

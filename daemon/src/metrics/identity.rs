@@ -31,7 +31,7 @@ impl IdentityMetrics {
     }
 
     /// Publishes when each certificate ends. Series of certificates that are not listed are removed.
-    pub fn ends(&self, ends_ms: &[(CertificateMetric, u64)]) {
+    pub fn set_expiries(&self, ends_ms: &[(CertificateMetric, u64)]) {
         for which in CertificateMetric::ALL {
             let label = [("cert", which.word())];
             match ends_ms.iter().find(|(of, _)| *of == which) {

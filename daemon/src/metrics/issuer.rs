@@ -8,7 +8,7 @@ use std::time::Duration;
 /// Signed tokens that programs ask for.
 #[derive(Debug, Clone, Default)]
 pub struct IssuerMetrics {
-    asked: Family<OneLabel, Counter>,
+    token_requests: Family<OneLabel, Counter>,
     overdue: SecondsGauge,
 }
 
@@ -33,14 +33,14 @@ impl IssuerMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> IssuerMetrics {
         IssuerMetrics {
-            asked: series(registry, "issuer_requests", "Requests for signed tokens by result; a rise of invalid_client means an application with an old secret, or an attacker who guesses", "result", IssuerMetric::ALL.map(IssuerMetric::word)),
+            token_requests: series(registry, "issuer_requests", "Requests for signed tokens by result; a rise of invalid_client means an application with an old secret, or an attacker who guesses", "result", IssuerMetric::ALL.map(IssuerMetric::word)),
             overdue: metric(registry, "issuer_rotation_overdue_seconds", "On the leader: for how long the rotation of signing keys has been due; it waits while the clocks of the voters differ"),
         }
     }
 
     /// A program asked for a token.
-    pub fn asked(&self, result: IssuerMetric) {
-        self.asked.get_or_create(&[("result", result.word())]).inc();
+    pub fn token_requests(&self, result: IssuerMetric) {
+        self.token_requests.get_or_create(&[("result", result.word())]).inc();
     }
 
     /// For how long the oldest rotation has been due.

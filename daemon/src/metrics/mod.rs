@@ -139,7 +139,7 @@ impl Metrics {
 
     /// From now on each series names the cluster's id, too: several clusters may have the same name, and have it unless
     /// somebody gives them others.
-    pub fn belong_to(&self, cluster_id: [u8; 16]) {
+    pub fn set_cluster_id(&self, cluster_id: [u8; 16]) {
         self.common.cluster_id.get_or_init(|| Uuid::from_bytes(cluster_id));
     }
 

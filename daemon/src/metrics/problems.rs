@@ -21,7 +21,7 @@ impl ProblemMetrics {
     pub(super) fn new(registry: &mut Registry) -> ProblemMetrics {
         let help = "Problems by reason, with their runbook, as the leader counted them after an earlier scrape; other nodes report 0";
         let metrics = ProblemMetrics { counts: metric(registry, "problems", help), scrapes: Arc::default() };
-        metrics.show(&[]);
+        metrics.publish(&[]);
         metrics
     }
 
@@ -31,9 +31,9 @@ impl ProblemMetrics {
     }
 
     /// Publishes a count. `found`: the reason of each problem.
-    pub fn show(&self, found: &[Reason]) {
+    pub fn publish(&self, found: &[Reason]) {
         for reason in reasons() {
-            let labels = [("reason", word(reason)), ("runbook", reason.runbook().to_owned())];
+            let labels = [("reason", label(reason)), ("runbook", reason.runbook().to_owned())];
             let count = found.iter().filter(|one| **one == reason).count();
             // Most reasons never occur, and get no series. One always has it, so that "none" differs from "unknown".
             if count > 0 || reason == Reason::MemberDown || self.counts.get(&labels).is_some() {
@@ -43,7 +43,7 @@ impl ProblemMetrics {
     }
 
     /// Removes the series, because the problems are unknown.
-    pub fn forget(&self) {
+    pub fn reset(&self) {
         self.counts.clear();
     }
 }
@@ -53,7 +53,7 @@ fn reasons() -> impl Iterator<Item = Reason> {
 }
 
 /// Returns the spelling in the API.
-fn word(reason: Reason) -> String {
+fn label(reason: Reason) -> String {
     serde_json::json!(reason).as_str().expect("a reason has no fields").to_owned()
 }
 
@@ -93,13 +93,13 @@ mod tests {
     fn a_series_begins_with_its_first_problem_and_returns_to_zero() {
         let metrics = ProblemMetrics::new(&mut Registry::default());
         let value = |reason: Reason| {
-            let labels = [("reason", word(reason)), ("runbook", reason.runbook().to_owned())];
+            let labels = [("reason", label(reason)), ("runbook", reason.runbook().to_owned())];
             metrics.counts.get(&labels).map(|gauge| gauge.get())
         };
         assert_eq!([value(Reason::MemberDown), value(Reason::DiskFull)], [Some(0), None]);
-        metrics.show(&[Reason::DiskFull, Reason::DiskFull]);
+        metrics.publish(&[Reason::DiskFull, Reason::DiskFull]);
         assert_eq!(value(Reason::DiskFull), Some(2));
-        metrics.show(&[]);
+        metrics.publish(&[]);
         assert_eq!(value(Reason::DiskFull), Some(0));
     }
 
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(runbook("KonsulProblem"), "{{ $labels.runbook }}");
         let selector = in_rule("KonsulProblem", "konsul_problems{", '}');
         for reason in reasons() {
-            let is_excluded = selector.split(['"', '|']).any(|excluded| excluded == word(reason));
+            let is_excluded = selector.split(['"', '|']).any(|excluded| excluded == label(reason));
             assert_eq!(is_excluded, OWN_ALERTS.iter().any(|(own, _)| *own == reason), "{reason:?}");
         }
         for (reason, alert) in OWN_ALERTS {

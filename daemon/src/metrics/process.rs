@@ -31,7 +31,7 @@ impl Collector for Process {
         gauge(
             "konsul_program_replaced",
             "1 if the running binary was replaced on disk; if it stays 1, the restart after an upgrade is missing.",
-            program_replaced(),
+            binary_replaced(),
         )?;
         let stat = fs::read_to_string("/proc/self/stat").ok().and_then(|text| Stat::parse(&text));
         let start = stat.as_ref().and_then(|stat| Some(boot_time()? + stat.start_ticks / TICKS_PER_SECOND));
@@ -98,7 +98,7 @@ impl Stat {
 }
 
 /// Returns 1 if the file of this binary was deleted or replaced since the start, else 0.
-fn program_replaced() -> Option<f64> {
+fn binary_replaced() -> Option<f64> {
     let program = fs::read_link("/proc/self/exe").ok()?;
     Some(f64::from(program.as_os_str().as_encoded_bytes().ends_with(b" (deleted)")))
 }
@@ -139,10 +139,10 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_seen() {
+    fn the_metrics_of_this_process_are_readable() {
         assert!(boot_time().unwrap() > 0.0);
         assert!(resident_bytes().unwrap() > 100_000.0);
-        assert_eq!(program_replaced(), Some(0.0));
+        assert_eq!(binary_replaced(), Some(0.0));
         assert!(open_fds().unwrap() >= 3.0 && max_fds().unwrap() >= open_fds().unwrap());
     }
 }

@@ -140,24 +140,24 @@ const NAMES: &[&str] = &[
 /// Metrics after a bit of everything, in a cluster of five.
 fn busy() -> String {
     let metrics = Metrics::new("n1", "c1");
-    metrics.belong_to([0x11; 16]);
+    metrics.set_cluster_id([0x11; 16]);
     for code in [200, 404, 500] {
         metrics.http.requests.get_or_create(&Request { endpoint: "/v1/kv/{key}", method: "GET", code }).inc();
     }
     metrics.http.seconds.get_or_create(&Endpoint { endpoint: "/v1/kv/{key}", method: "GET" }).observe(0.001);
     metrics.raft.set_peers(&(1..=5).map(progress).collect::<Vec<_>>());
-    metrics.autopilot.show(2, 2, &(1..=5).map(|peer| (peer, true)).collect());
+    metrics.autopilot.publish(2, 2, &(1..=5).map(|peer| (peer, true)).collect());
     for peer in 1..=5 {
         metrics.peer.rtt_seconds.get_or_create(&PeerLabel { peer }).observe(0.001);
     }
     metrics.raft.applied.count("kv_set");
-    metrics.identity.ends(&[(CertificateMetric::Node, 1_800_000_000_000)]);
+    metrics.identity.set_expiries(&[(CertificateMetric::Node, 1_800_000_000_000)]);
     for op in [SnapshotOp::Build, SnapshotOp::Send, SnapshotOp::Install] {
         metrics.storage.snapshots.count(op, true, Duration::from_millis(120));
     }
     for kind in [BackupKind::Saved, BackupKind::Verified] {
         metrics.backup.set(kind, (1_800_000_000_000, 17), 508, 12_345);
-        metrics.backup.log_kept(7, 1_800_000_000_000);
+        metrics.backup.record_archived_log(7, 1_800_000_000_000);
     }
     metrics.supervision.waiting_seconds.get_or_create(&[("thread", "apply")]).set(0.0);
     metrics.supervision.runtime_lag_seconds.get_or_create(&[("runtime", "raft")]).set(0.0);
@@ -193,7 +193,7 @@ fn the_names_and_types_are_those_of_the_catalogue() {
 }
 
 #[test]
-fn a_host_without_a_server_does_not_look_like_a_member() {
+fn an_agent_exports_no_member_metrics() {
     let text = Metrics::of_agent("web7", "c1").encode();
     let found = families(&text, "# TYPE");
     assert!(found.contains_key("konsul_agent_build_info") && found.contains_key("konsul_agent_checks"), "{found:?}");
@@ -286,7 +286,7 @@ fn counters_of_failures_start_at_zero_and_end_in_total() {
 }
 
 #[test]
-fn a_leader_shows_its_members_only_and_a_former_one_none() {
+fn only_a_current_leader_exports_series_for_its_members() {
     let metrics = Metrics::new("n1", "c1");
     let peers = |text: &str| {
         let lags = series(text).filter(|line| line.starts_with("konsul_raft_replication_lag{"));

@@ -4,13 +4,13 @@
 //! The phases of its start, in their order: join the cluster, open the ports, connect to a server, answer requests.
 
 use super::build::TransportError;
-use super::listen::{OwnFile, Ports};
+use super::listen::{Ports, SocketFile};
 use super::power_off;
 use super::reload::Reloader;
 use super::remote_catalog::RemoteCatalog;
 use super::server_search::ServerSearch;
 use super::{
-    End, HttpServer, NodeError, build, data_dir, host_address, listen, rejoin, supervise, tls_ports, token_in,
+    ExitReason, HttpServer, NodeError, build, data_dir, host_address, listen, rejoin, supervise, tls_ports, token_in,
 };
 use crate::clock::Clock;
 use crate::cluster::agent_entry::{self, AgentIdentity};
@@ -18,12 +18,12 @@ use crate::cluster::datacenter::Datacenter;
 use crate::cluster::discovery::Discovery;
 use crate::cluster::entry_requests::{self, EntryRequests};
 use crate::cluster::token::Purpose;
-use crate::config::{Config, Loaded};
+use crate::config::{Config, LoadedConfig};
 use crate::dns::forwarder::{self, ForwarderParts};
 use crate::durable::DurableError;
 use crate::http::{self, AgentParts, Listeners, LiveLimits, PendingChanges};
 use crate::metrics::Metrics;
-use crate::shutdown::Hangups;
+use crate::shutdown::ReloadSignals;
 use crate::storage;
 use crate::systemd::{Description, ReadyCondition, Supervisor};
 use crate::telemetry::{chain, events};
@@ -41,11 +41,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// The service manager waits this long for a server that answers.
-const START_MAX: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// If its cluster admits a new host within this time, the host starts as an agent at once. Otherwise it waits as a node without a cluster,
 /// which answers requests and accepts another token.
-const ADMISSION_MAX: Duration = Duration::from_secs(5);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An agent, which has joined its cluster.
 pub struct AgentHost {
@@ -66,18 +66,18 @@ pub struct RunningAgent {
     /// The configuration of this host. Its name may differ from the one with which the host joined.
     config: Box<Config>,
     supervisor: Supervisor,
-    own_admin: Option<OwnFile>,
+    admin_socket: Option<SocketFile>,
     /// Held while the process lives, because each data directory belongs to one process.
     _lock: File,
 }
 
 /// Logs why a host has lost its place in the cluster, and deletes what belonged to it.
-type Departure = fn(&RunningAgent) -> End;
+type Departure = fn(&RunningAgent) -> ExitReason;
 
 /// A host that has joined its cluster.
-struct Joined {
+struct JoinedAgent {
     config: Config,
-    loaded: Loaded,
+    loaded: LoadedConfig,
     clock: Clock,
     metrics: Metrics,
     supervisor: Supervisor,
@@ -99,7 +99,7 @@ impl AgentHost {
         let identity = AgentIdentity::load(data_dir);
         if let Some(identity) = identity.map_err(|error| NodeError::AgentIdentity { source: error.into() })? {
             let lock = lock()?;
-            rejoin::forget_token(data_dir);
+            rejoin::remove_token(data_dir);
             return Ok(Some(AgentHost { identity, lock }));
         }
         let path = config.cluster.join_token_file.as_deref();
@@ -109,7 +109,7 @@ impl AgentHost {
         let Some(token) = token.filter(|_| is_free) else { return Ok(None) };
         path.into_iter().for_each(|path| warn_if_exposed("the join token", path));
         let lock = lock()?;
-        let joined = timeout(ADMISSION_MAX, agent_entry::join_at_once(&token, &config.node.name, data_dir)).await;
+        let joined = timeout(ADMISSION_TIMEOUT, agent_entry::try_join(&token, &config.node.name, data_dir)).await;
         let Ok(Ok(identity)) = joined else { return Ok(None) };
         let stored = identity.store(data_dir);
         stored.map_err(|error| NodeError::AgentIdentity { source: error.into() })?;
@@ -120,9 +120,9 @@ impl AgentHost {
     /// shows the cluster that this host is alive.
     pub async fn start(
         self,
-        loaded: Loaded,
+        loaded: LoadedConfig,
         http_runtime: &Handle,
-        hangups: Hangups,
+        hangups: ReloadSignals,
     ) -> Result<RunningAgent, NodeError> {
         let AgentHost { mut identity, lock } = self;
         let mut config = loaded.config().clone();
@@ -132,7 +132,7 @@ impl AgentHost {
         config.peer.listen = None;
         // `konsulctl nodes` shows the version.
         config.agent.host_meta.push((VERSION_META_KEY.to_owned(), env!("CARGO_PKG_VERSION").to_owned()));
-        let mut passed = listen::passed()?;
+        let mut passed = listen::passed_sockets()?;
         passed.close(listen::RPC);
         let started = Supervisor::start(["listening", "connected to a server"]);
         let (supervisor, [listening, connected]) = started.map_err(|source| NodeError::Supervisor { source })?;
@@ -145,8 +145,8 @@ impl AgentHost {
             let stored = identity.store(&config.storage.data_dir);
             stored.map_err(|error| NodeError::AgentIdentity { source: error.into() })?;
         }
-        metrics.belong_to(identity.cluster_id);
-        let host = Joined { config, loaded, clock, metrics, supervisor, identity, is_first_use, lock };
+        metrics.set_cluster_id(identity.cluster_id);
+        let host = JoinedAgent { config, loaded, clock, metrics, supervisor, identity, is_first_use, lock };
         host.serve(ports, connected, http_runtime, hangups)
     }
 }
@@ -156,19 +156,19 @@ fn described(status: String) -> Description {
     Description { status, progress: 0, waits_for_others: true }
 }
 
-impl Joined {
+impl JoinedAgent {
     /// Connects to a server, and starts to answer requests.
     fn serve(
         self,
         ports: Ports,
         connected: ReadyCondition,
         http_runtime: &Handle,
-        hangups: Hangups,
+        hangups: ReloadSignals,
     ) -> Result<RunningAgent, NodeError> {
-        let Joined { config, loaded, clock, metrics, supervisor, identity, is_first_use, lock } = self;
+        let JoinedAgent { config, loaded, clock, metrics, supervisor, identity, is_first_use, lock } = self;
         let configured = Box::new(loaded.config().clone());
         let (tasks, stop, stop_http) = (TaskTracker::new(), CancellationToken::new(), CancellationToken::new());
-        supervise::feel_runtimes(&tasks, http_runtime, &metrics.supervision, supervise::AGENT_NAP, &stop);
+        supervise::monitor_runtimes(&tasks, http_runtime, &metrics.supervision, supervise::AGENT_LAG_INTERVAL, &stop);
         let limits = LiveLimits::new(config.http.limits.clone());
         let host = build::host(&config, &limits, &metrics, clock, ports.list)?;
         let reloads = metrics.supervision.reload.clone();
@@ -184,16 +184,16 @@ impl Joined {
         let tls = tls_ports(&config, None, https, issuers, &tasks, &stop)?;
         let datacenter = host.datacenter.clone();
         let (pending, leaves) = (build::pending(&config, &agent), Arc::<AtomicBool>::default());
-        let (lobby, requests) = entry_requests::lobby();
-        lobby.now("using a cluster through its agent", true);
+        let (entry_handle, requests) = entry_requests::entry_channel();
+        entry_handle.set_activity("using a cluster through its agent", true);
         let parts = AgentParts {
             host,
             agent,
             catalog: catalog.clone(),
-            upstream: upstream.holding(config.raft.hold),
+            upstream: upstream.with_wait(config.raft.hold),
             pending: pending.clone(),
-            leaves: leaves.clone(),
-            lobby,
+            is_leaving: leaves.clone(),
+            entry_handle,
             tasks: tasks.clone(),
         };
         let task = http_runtime.spawn(http::serve_agent(Listeners { tls, ..ports.http }, parts, stop_http.clone()));
@@ -224,7 +224,7 @@ impl Joined {
             http: HttpServer { task, stop: stop_http },
             config: configured,
             supervisor,
-            own_admin: ports.own_admin,
+            admin_socket: ports.admin_file,
             _lock: lock,
         })
     }
@@ -254,15 +254,15 @@ impl Membership {
         tasks.spawn(stop.clone().run_until_cancelled_owned(upstream.clone().seek_leader()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
             search.run(requests).await;
-            moved.send_replace(Some(RunningAgent::moved));
+            moved.send_replace(Some(RunningAgent::on_moved));
         }));
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
             let is_copy = catalog.follow(identity, &data_dir, &datacenter).await;
             departure.send_replace(Some(match (is_copy, leaves.load(Ordering::Relaxed), upstream.is_cut_off()) {
-                (true, _, _) => RunningAgent::is_copy,
-                (false, true, _) => RunningAgent::left,
+                (true, _, _) => RunningAgent::on_copy_detected,
+                (false, true, _) => RunningAgent::on_left,
                 (false, false, true) => RunningAgent::removed_in_absence,
-                (false, false, false) => RunningAgent::removed,
+                (false, false, false) => RunningAgent::on_removed,
             }));
         }));
         receiver
@@ -284,7 +284,7 @@ fn with_certificate<L>(config: &Config, listeners: Vec<L>) -> Vec<L> {
 /// Reports this host as ready as soon as a server has answered it. If none answers, the service manager does not wait any longer, so that an
 /// upgrade of the package succeeds during an outage, too.
 async fn report_ready(catalog: Arc<RemoteCatalog>, connected: ReadyCondition) {
-    let has_server = timeout(START_MAX, catalog.received()).await.is_ok();
+    let has_server = timeout(READY_TIMEOUT, catalog.wait_for_rows()).await.is_ok();
     connected.mark_met();
     if has_server {
         tracing::info!(message_id = events::NODE_READY, "ready: a server answers this host");
@@ -304,40 +304,40 @@ fn status(upstream: &Upstream, pending: &PendingChanges) -> String {
             format!("no server with a leader has answered for {} s", upstream.silence().unwrap_or_default().as_secs())
         }
     };
-    std::iter::once(server).chain(pending.described()).collect::<Vec<_>>().join("; ")
+    std::iter::once(server).chain(pending.summary()).collect::<Vec<_>>().join("; ")
 }
 
 impl RunningAgent {
     /// Waits until there is a reason to stop, and logs it.
-    pub async fn until_stopped(&self, stop: &CancellationToken) -> End {
+    pub async fn until_stopped(&self, stop: &CancellationToken) -> ExitReason {
         let mut departure = self.departure.clone();
-        let power_off = power_off::mark(&self.config);
+        let power_off = power_off::marker_path(&self.config);
         let depart = tokio::select! {
             () = stop.cancelled() => None,
             Ok(departure) = departure.wait_for(Option::is_some) => *departure,
         };
         if depart.is_none() && power_off.is_some_and(|mark| mark.exists()) && power_off::leave(&self.upstream).await {
             // Not the exit code of a host that has left: the unit would then wait for its sockets, which stop after it.
-            self.left();
+            self.on_left();
         }
-        depart.map_or(End::Requested, |depart| depart(self))
+        depart.map_or(ExitReason::Requested, |depart| depart(self))
     }
 
     /// The host has left the cluster at its own request.
-    fn left(&self) -> End {
+    fn on_left(&self) -> ExitReason {
         tracing::info!("this host has left its cluster and stops; it can join with a new token");
         self.forget();
-        End::Left
+        ExitReason::Left
     }
 
     /// An operator let the host join another cluster, after it had lost its servers.
-    fn moved(&self) -> End {
+    fn on_moved(&self) -> ExitReason {
         tracing::warn!("this host has joined another cluster, and starts again");
         self.forget_changes_with(PendingChanges::delete);
-        End::StartsAgain
+        ExitReason::Restart
     }
 
-    fn removed(&self) -> End {
+    fn on_removed(&self) -> ExitReason {
         let message_id = events::NODE_REMOVED;
         tracing::warn!(
             message_id,
@@ -345,34 +345,34 @@ impl RunningAgent {
             "this host was removed from the cluster and stops; it can join with a new token"
         );
         self.forget();
-        End::Removed
+        ExitReason::Removed
     }
 
     /// The host was removed while no server heard it, for example by a cleanup of silent hosts, so it may join again.
-    fn removed_in_absence(&self) -> End {
+    fn removed_in_absence(&self) -> ExitReason {
         tracing::warn!(
             "this host was removed from the cluster while no server heard it; it starts again and joins \
                         with the token in its file, if that is still valid"
         );
         self.forget();
-        End::StartsAgain
+        ExitReason::Restart
     }
 
     /// The host is a copy of another one, whose agent started earlier. With the same name, it would replace that host as soon as that one
     /// restarts.
-    fn is_copy(&self) -> End {
+    fn on_copy_detected(&self) -> ExitReason {
         let copied = AgentIdentity::load(&self.config.storage.data_dir);
-        self.forget_changes_with(PendingChanges::forget_copied);
+        self.forget_changes_with(PendingChanges::discard_cloned);
         self.forget_identity();
         let own_name = &self.config.node.name;
         if copied.is_ok_and(|copied| copied.is_none_or(|copied| !copied.name.eq_ignore_ascii_case(own_name))) {
             tracing::warn!("this host is a copy of another one; it starts again, to join as a host of its own");
-            return End::StartsAgain;
+            return ExitReason::Restart;
         }
         let message_id = events::HOST_COPIED;
         let reason = "it has the same name as the other one: change its host name or node.name, and start it again";
         tracing::error!(message_id, reason, "this host is a copy of another one, and stops");
-        End::Removed
+        ExitReason::Removed
     }
 
     fn forget_changes_with(&self, forget: impl FnOnce(&PendingChanges) -> Result<(), DurableError>) {
@@ -401,7 +401,7 @@ impl RunningAgent {
         self.supervisor.stopping();
         supervise::stopping(&self.supervisor, "completing the requests in progress");
         self.http.close().await;
-        drop(self.own_admin);
+        drop(self.admin_socket);
         self.stop.cancel();
         // Closed first, because requests in progress are sent again on new connections. Those are not kept any more then.
         self.tasks.close();

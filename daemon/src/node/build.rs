@@ -4,14 +4,14 @@ use super::reload::ReloadHandle;
 use crate::checks::{Catalog, CheckedHost, ChecksTask, HostChecks};
 use crate::clock::Clock;
 use crate::cluster::catalog_address::OwnAddress;
-use crate::cluster::datacenter::{Datacenter, ToldDatacenter};
+use crate::cluster::datacenter::{Datacenter, ReportedDatacenter};
 use crate::cluster::enrol::EnrollerParts;
 use crate::cluster::entry::Newcomer;
 use crate::cluster::identity::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVICE};
 use crate::cluster::liveness::AgentLiveness;
-use crate::cluster::{Former, FoundingPromise, NewNode};
+use crate::cluster::{FoundingPromise, MayForm, NewNode};
 use crate::config::{Config, Form, TlsMode};
-use crate::http::{DefaultTokenError, Host, Listening, LiveLimits, PendingChanges};
+use crate::http::{DefaultTokenError, Host, ListenSocket, LiveLimits, PendingChanges};
 use crate::issuer::Issuer;
 use crate::leader::LeaderDeps;
 use crate::metrics::Metrics;
@@ -59,13 +59,13 @@ pub enum TransportError {
 
 /// Returns a transport with the certificate from the cluster, if the node has one. An expired certificate is renewed after the
 /// start.
-fn entered_transport(config: &Config, is_member: bool) -> Result<Transport, TransportError> {
+fn cluster_ca_transport(config: &Config, is_member: bool) -> Result<Transport, TransportError> {
     let data_dir = &config.storage.data_dir;
     let material = if is_member { IdentityFiles::in_data_dir(data_dir).load()? } else { None };
     let min_version = config.tls.min_version;
     Ok(Transport::Tls(match material {
         Some(material) => Tls::of(&material, min_version)?,
-        // A cluster of one may have no certificates: see `node::authority`.
+        // A cluster of one may have no certificates: see `node::ca_setup`.
         None => Tls::without_certificate(min_version)?,
     }))
 }
@@ -78,9 +78,9 @@ pub(super) fn newcomer(config: &Config) -> Newcomer {
         listen: config.peer.listen.expect("a node that enters a cluster listens for its peers"),
         data_dir: config.storage.data_dir.clone(),
         sealing_key_file: config.cluster.sealing_key_file.clone(),
-        life: config.cluster.certificate_life,
-        may_found: config.cluster.form != Form::Never,
-        datacenter: ToldDatacenter(config.cluster.datacenter.clone()),
+        cert_lifetime: config.cluster.certificate_life,
+        may_form: config.cluster.form != Form::Never,
+        datacenter: ReportedDatacenter(config.cluster.datacenter.clone()),
     }
 }
 
@@ -91,8 +91,8 @@ pub(super) fn address_file(config: &Config) -> PathBuf {
 
 /// Returns the transport for connections to other nodes.
 pub(super) fn transport(config: &Config, is_member: bool) -> Result<Transport, TransportError> {
-    if config.has_own_authority() {
-        return entered_transport(config, is_member);
+    if config.has_own_ca() {
+        return cluster_ca_transport(config, is_member);
     }
     Ok(match (config.tls.mode, config.tls.files.clone()) {
         (TlsMode::Required, Some(files)) => Transport::Tls(Tls::open(files)?),
@@ -104,19 +104,19 @@ pub(super) fn transport(config: &Config, is_member: bool) -> Result<Transport, T
 pub(super) fn info(config: &Config) -> NodeInfo {
     NodeInfo {
         name: config.node.name.clone(),
-        rpc: config.peer.advertise.clone().or_else(|| found_out(config)).unwrap_or_default(),
+        rpc: config.peer.advertise.clone().or_else(|| detected_address(config)).unwrap_or_default(),
         http: config.http.advertise.clone(),
     }
 }
 
-pub(super) fn found_out(config: &Config) -> Option<String> {
-    if !config.cluster.is_entered() {
+pub(super) fn detected_address(config: &Config) -> Option<String> {
+    if !config.cluster.uses_init_or_join() {
         return None;
     }
     std::fs::read_to_string(address_file(config)).ok().filter(|address| !address.is_empty())
 }
 
-pub(super) fn local(config: &Config, identity: Option<&Identity>) -> LocalIdentity {
+pub(super) fn local_identity(config: &Config, identity: Option<&Identity>) -> LocalIdentity {
     LocalIdentity {
         cluster_id: identity.map(|i| i.cluster_id),
         node_id: identity.map_or(0, |i| i.node_id),
@@ -125,21 +125,21 @@ pub(super) fn local(config: &Config, identity: Option<&Identity>) -> LocalIdenti
     }
 }
 
-pub(super) fn seat(config: &Config) -> NewNode {
+pub(super) fn new_node(config: &Config) -> NewNode {
     let peers = &config.cluster.peers;
     let lowest = peers.iter().map(|p| p.id).min();
     let myself = peers.iter().find(|p| p.name == config.node.name).map(|p| p.id);
-    let former = match config.cluster.form {
-        Form::Never | Form::Init => Former::No,
-        _ if peers.iter().all(|p| p.name == config.node.name) => Former::Alone,
-        Form::Preferred => Former::Yes,
-        Form::Auto if myself.is_some() && myself == lowest => Former::Yes,
-        Form::Auto => Former::No,
+    let may_form = match config.cluster.form {
+        Form::Never | Form::Init => MayForm::No,
+        _ if peers.iter().all(|p| p.name == config.node.name) => MayForm::Alone,
+        Form::Preferred => MayForm::Yes,
+        Form::Auto if myself.is_some() && myself == lowest => MayForm::Yes,
+        Form::Auto => MayForm::No,
     };
     let NodeInfo { name, rpc, http } = info(config);
     let others = peers.iter().filter(|p| p.name != name).map(|p| p.rpc.clone()).collect();
-    let datacenter = ToldDatacenter(config.cluster.datacenter.clone());
-    NewNode { wished: myself.or(config.node.id).unwrap_or(0), name, rpc, http, others, former, datacenter }
+    let datacenter = ReportedDatacenter(config.cluster.datacenter.clone());
+    NewNode { preferred_id: myself.or(config.node.id).unwrap_or(0), name, rpc, http, others, may_form, datacenter }
 }
 
 /// Returns the parts for the duties of a leader. Some of them are those of the enroller.
@@ -150,18 +150,18 @@ pub(super) fn duties(
     issuer: &Issuer,
     agents: &AgentLiveness,
 ) -> LeaderDeps {
-    let seats = config.cluster.peers.len();
+    let configured_voters = config.cluster.peers.len();
     metrics.raft.compare_interval_seconds.set(config.raft.compare_interval.as_secs_f64());
     LeaderDeps {
         consensus: parts.consensus.clone(),
         metrics: metrics.clone(),
         audit: parts.audit.clone(),
         clock: parts.clock,
-        seats,
+        configured_voters,
         critical_after: config.cluster.critical_after,
         compare_every: Some(config.raft.compare_interval).filter(|every| !every.is_zero()),
-        audit_keep: Some(config.cluster.audit_keep).filter(|keep| !keep.is_zero()),
-        authority: parts.authority.clone(),
+        audit_retention: Some(config.cluster.audit_keep).filter(|keep| !keep.is_zero()),
+        ca: parts.ca.clone(),
         issuer: issuer.clone(),
         agents: agents.clone(),
         address: OwnAddress::new(parts.consensus.clone(), config.node.address.clone(), config.peer.address),
@@ -174,7 +174,7 @@ pub(super) fn host(
     limits: &LiveLimits,
     metrics: &Metrics,
     clock: Clock,
-    listening: Vec<Listening>,
+    listening: Vec<ListenSocket>,
 ) -> Result<Host, DefaultTokenError> {
     Ok(Host {
         default_token: Arc::new(config.http.default_token()?.map(Arc::new).into()),
@@ -184,7 +184,7 @@ pub(super) fn host(
         limits: limits.clone(),
         node_name: config.node.name.clone(),
         dns_domain: config.dns.domains.first().filter(|_| !config.dns.listen.is_empty()).cloned(),
-        listening: listening.into(),
+        sockets: listening.into(),
         work_dir: config.storage.data_dir.join("tmp"),
         clock,
     })
@@ -200,7 +200,7 @@ pub(super) fn agent(
     let host = CheckedHost {
         catalog,
         node: config.node.name.clone(),
-        hold: config.raft.hold,
+        registration_wait: config.raft.hold,
         reload: reload.requests(),
         deadlines: config.storage.data_dir.join("ttl-checks.json"),
         boot_id: config.storage.data_dir.join("boot-id"),
@@ -214,12 +214,16 @@ pub(super) fn agent(
 pub(super) fn pending(config: &Config, agent: &HostChecks) -> PendingChanges {
     let pending = PendingChanges::load(&config.storage.data_dir);
     if agent.has_rebooted() {
-        pending.forget_reports();
+        pending.discard_reports();
     }
     pending
 }
 
 /// Returns the promise that this node may give to one other node before it is in a cluster.
 pub(super) fn promise(config: &Config, clock: Clock) -> FoundingPromise {
-    if config.cluster.is_entered() { FoundingPromise::among_newcomers(clock) } else { FoundingPromise::new(clock) }
+    if config.cluster.uses_init_or_join() {
+        FoundingPromise::among_newcomers(clock)
+    } else {
+        FoundingPromise::new(clock)
+    }
 }

@@ -1,18 +1,18 @@
 //! The catalog of a member, for the agent of its host.
 
-use crate::checks::{Catalog, CatalogError, Changes, Part, Written, subscribe, subscribe_to};
+use crate::checks::{Catalog, CatalogError, Changes, RowSelection, WriteOutcome, subscribe, subscribe_to_health};
 use crate::raft::{Consensus, Consistency, ProposeError, ReadError};
 use futures_util::future::BoxFuture;
 use konsul_state::{CatalogWrite, HostRows, StateError, View};
 use std::time::Duration;
 
 /// How long this node may take to apply a committed write. It takes milliseconds, unless this node is far behind.
-const APPLIED_WITHIN: Duration = Duration::from_secs(5);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The catalog of a node that holds the replicated state.
-pub(super) struct Replicated(pub(super) Consensus);
+pub(super) struct LocalCatalog(pub(super) Consensus);
 
-impl Replicated {
+impl LocalCatalog {
     /// Rows of this host are written through this node, and each write waits until this node has applied it. Its own state is therefore
     /// sufficient, and checks continue without a leader.
     async fn read<T>(&self, read: impl FnOnce(&View) -> Result<T, StateError>) -> Result<T, CatalogError> {
@@ -23,27 +23,31 @@ impl Replicated {
     }
 }
 
-impl Catalog for Replicated {
+impl Catalog for LocalCatalog {
     fn host<'c>(&'c self, name: &'c str) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
         Box::pin(self.read(move |view| view.host(name)))
     }
 
-    fn part<'c>(&'c self, name: &'c str, part: &'c Part) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
+    fn selected_rows<'c>(
+        &'c self,
+        name: &'c str,
+        part: &'c RowSelection,
+    ) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
         Box::pin(self.read(move |view| part.read(view, name)))
     }
 
-    fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<Written, CatalogError>> {
+    fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<WriteOutcome, CatalogError>> {
         Box::pin(async move {
             let committed = self.0.propose(write).await.map_err(|error| match error {
                 ProposeError::NotApplied(refused) => CatalogError::Refused(refused),
                 ProposeError::NotCommitted(error) => CatalogError::Failed(error.into()),
             })?;
             let applied = self.0.watches().applied_at_least(committed.index);
-            if tokio::time::timeout(APPLIED_WITHIN, applied).await.is_err() {
+            if tokio::time::timeout(APPLY_TIMEOUT, applied).await.is_err() {
                 let index = committed.index.get();
                 tracing::warn!(index, "a change of the catalog is committed and not yet seen here");
             }
-            Ok(Written { was_there: committed.outcome, index: committed.index })
+            Ok(WriteOutcome { existed: committed.outcome, index: committed.index })
         })
     }
 
@@ -51,7 +55,7 @@ impl Catalog for Replicated {
         subscribe(self.0.watches(), host)
     }
 
-    fn changes_of(&self, host: &str, service: Option<&str>) -> Box<dyn Changes> {
-        subscribe_to(self.0.watches(), host, service)
+    fn health_changes(&self, host: &str, service: Option<&str>) -> Box<dyn Changes> {
+        subscribe_to_health(self.0.watches(), host, service)
     }
 }

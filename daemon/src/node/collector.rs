@@ -11,7 +11,7 @@ use rustls::pki_types::pem::{self, PemObject};
 use std::path::{Path, PathBuf};
 
 /// Maximum size of the collector's response. Valid responses are smaller.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// The server to which this node sends traces.
 #[derive(Debug)]
@@ -24,9 +24,9 @@ pub struct TraceCollector {
 #[derive(Debug, thiserror::Error)]
 pub enum TraceCollectorError {
     #[error("read telemetry.otlp_ca_file {path}")]
-    Authority { path: PathBuf, source: pem::Error },
+    Ca { path: PathBuf, source: pem::Error },
     #[error("telemetry.otlp_ca_file {path} holds no certificate that can sign others")]
-    NoAuthority { path: PathBuf },
+    NoCa { path: PathBuf },
     #[error(
         "this system trusts no certificate authority (package ca-certificates); install it, or set telemetry.otlp_ca_file"
     )]
@@ -37,7 +37,7 @@ impl TraceCollector {
     /// Reads the CAs for the collector's certificate. Sends no request yet.
     pub fn new(config: &TraceConfig) -> Result<TraceCollector, TraceCollectorError> {
         let trust = match &config.ca_file {
-            Some(path) => ServerTrust::Cas(authorities(path)?),
+            Some(path) => ServerTrust::Cas(cas(path)?),
             None => ServerTrust::System,
         };
         let needs_roots = trust == ServerTrust::System && config.endpoint.starts_with("https:");
@@ -56,17 +56,17 @@ impl Collector for TraceCollector {
         ];
         let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
         let request = Request { method: "POST", url: self.url.clone(), headers, body };
-        let reply = fetch::send(request, self.trust.clone(), ANSWER_BYTES_MAX).await?;
+        let reply = fetch::send(request, self.trust.clone(), RESPONSE_BYTES_MAX).await?;
         Ok((reply.status, reply.body))
     }
 }
 
-fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, TraceCollectorError> {
-    let unread = |source| TraceCollectorError::Authority { path: path.to_owned(), source };
+fn cas(path: &Path) -> Result<Vec<CertificateDer<'static>>, TraceCollectorError> {
+    let unread = |source| TraceCollectorError::Ca { path: path.to_owned(), source };
     let pem = text_file::read_pem(path).map_err(|error| unread(pem::Error::Io(error)))?;
     let found: Vec<_> = CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>().map_err(unread)?;
     let (usable, _) = RootCertStore::empty().add_parsable_certificates(found.iter().cloned());
-    if usable == 0 { Err(TraceCollectorError::NoAuthority { path: path.to_owned() }) } else { Ok(found) }
+    if usable == 0 { Err(TraceCollectorError::NoCa { path: path.to_owned() }) } else { Ok(found) }
 }
 
 #[cfg(test)]
@@ -112,9 +112,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_collector_is_reached_by_tls_if_its_authority_is_the_one_that_was_named() {
+    async fn a_collector_is_trusted_only_with_the_configured_ca() {
         let dir = tempfile::tempdir().unwrap();
-        let authority = |name: &str| {
+        let ca = |name: &str| {
             let mut params = CertificateParams::new(Vec::new()).unwrap();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
@@ -122,7 +122,7 @@ mod tests {
             std::fs::write(&path, issuer.pem()).unwrap();
             (issuer, path)
         };
-        let ((issuer, known), (_, other)) = (authority("ca.pem"), authority("other.pem"));
+        let ((issuer, known), (_, other)) = (ca("ca.pem"), ca("other.pem"));
         let key = KeyPair::generate().unwrap();
         let leaf = CertificateParams::new(vec!["localhost".to_owned()]).unwrap().signed_by(&key, &issuer).unwrap();
         let provider = crate::tls::provider();

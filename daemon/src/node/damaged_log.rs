@@ -26,7 +26,7 @@ use tokio::runtime::Handle;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-const WHY: &str = "its log is damaged";
+const REJOIN_REASON: &str = "its log is damaged";
 
 /// The reason why the damaged data was not set aside.
 #[derive(Debug, thiserror::Error)]
@@ -53,39 +53,39 @@ pub(super) enum SetAsideError {
 pub(super) async fn set_aside(config: &Config, wanted: &StorageConfig) -> Result<PathBuf, SetAsideError> {
     let has_static_peers = config.cluster.peers.len() > 1;
     let token = match MemberFile::load(&wanted.data_dir)? {
-        Some(member) if has_static_peers || member.pin.is_some() => ask_cluster(config, &member).await?,
+        Some(member) if has_static_peers || member.pin.is_some() => confirm_majority(config, &member).await?,
         // The last process was older than 0.5.0, or has never reached its cluster. Those versions move the data without asking.
         None if has_static_peers => None,
         Some(_) | None => return Err(SetAsideError::Alone),
     };
     let name = format!("damaged-{}", Clock::start().wall().as_millis());
     let Some(token) = token else { return Ok(Storage::quarantine(wanted, &name)?) };
-    rejoin::keep_token(&wanted.data_dir, &token)?;
+    rejoin::store_token(&wanted.data_dir, &token)?;
     // This also moves the certificate with the former id, and the next start completes it after a crash.
-    storage::set_aside_later(&wanted.data_dir, WHY)?;
+    storage::set_aside_later(&wanted.data_dir, REJOIN_REASON)?;
     storage::set_aside_if_due(wanted, &name)?;
     Ok(wanted.data_dir.join(name))
 }
 
 /// Returns when the cluster has committed without this node, with a token if the cluster has its own CA.
-async fn ask_cluster(config: &Config, member: &MemberFile) -> Result<Option<Token>, SetAsideError> {
-    let configured = build::seat(config).others;
+async fn confirm_majority(config: &Config, member: &MemberFile) -> Result<Option<Token>, SetAsideError> {
+    let configured = build::new_node(config).others;
     let addresses: BTreeSet<String> = member.others.iter().cloned().chain(configured).collect();
     if addresses.is_empty() {
         return Err(SetAsideError::Alone);
     }
-    let config = if member.pin.is_some() { config.clone().of_entered() } else { config.clone() };
+    let config = if member.pin.is_some() { config.clone().for_joined_node() } else { config.clone() };
     let MemberFile { cluster_id, node_id, epoch, .. } = *member;
     let local = LocalIdentity { cluster_id: Some(cluster_id), node_id, name: member.name.clone(), epoch };
     let pool = Pool::new(build::transport(&config, true)?, local, PeerMetrics::default(), &Handle::current());
     let now_ms = Clock::start().wall().as_millis();
-    let what = format!("node {node_id}: {WHY}");
+    let what = format!("node {node_id}: {REJOIN_REASON}");
     let row = AuditEvent { time_ms: now_ms, event: EVENT, who: &member.name, from: "", what: &what, outcome: "ok" };
     let leader = commit(&pool, &addresses, row).await?;
     let Some(pin) = member.pin else { return Ok(None) };
     let contacts = rejoin::contacts(&leader, addresses.into_iter());
     let token = token::generate(Purpose::Join { pin }, contacts, &SystemRandom::new())?;
-    let create = rejoin::creation(&token, &member.name, member.stays_learner, now_ms);
+    let create = rejoin::token_command(&token, &member.name, member.stays_learner, now_ms);
     propose_at(&pool, &leader, &create, RESPONSE_TIMEOUT).await.map_err(|why| SetAsideError::NoToken { why })?;
     Ok(Some(token))
 }

@@ -25,17 +25,17 @@ pub(super) fn warn_if_of_another_user(dir: &Path) {
 /// Returns the newest archive in the usual directory for backups, which is next to the data directory.
 fn newest_backup(dir: &Path) -> Option<PathBuf> {
     let place = dir.with_file_name(format!("{}-backup", dir.file_name()?.to_str()?));
-    let archives = archives(&place, FOLDERS_MAX).into_iter();
+    let archives = archives(&place, DEPTH_MAX).into_iter();
     archives.max_by_key(|path| path.metadata().and_then(|found| found.modified()).ok())
 }
 
 /// Depth of the directories with archives: one for the cluster, one for its recovery epoch.
-const FOLDERS_MAX: usize = 3;
+const DEPTH_MAX: usize = 3;
 
-fn archives(dir: &Path, folders: usize) -> Vec<PathBuf> {
+fn archives(dir: &Path, depth: usize) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let of = |path: PathBuf| match path.is_dir() {
-        true if folders > 0 => archives(&path, folders - 1),
+        true if depth > 0 => archives(&path, depth - 1),
         true => Vec::new(),
         false => Some(path).filter(|path| path.to_string_lossy().contains(".kbs")).into_iter().collect(),
     };

@@ -1,7 +1,7 @@
 //! Stores the name of the datacenter that a server learned when it joined.
 
 use super::NodeError;
-use crate::cluster::datacenter::ToldDatacenter;
+use crate::cluster::datacenter::ReportedDatacenter;
 use crate::config::Config;
 use crate::durable::{self, DurableError};
 use std::io::ErrorKind;
@@ -10,8 +10,8 @@ use std::io::ErrorKind;
 const FILE: &str = "datacenter";
 
 /// Stores the name. A leader with a version before 0.4.0 names none.
-pub(super) fn store(config: &Config, told: &ToldDatacenter) -> Result<(), DurableError> {
-    let Some(name) = &told.0 else { return Ok(()) };
+pub(super) fn store(config: &Config, reported: &ReportedDatacenter) -> Result<(), DurableError> {
+    let Some(name) = &reported.0 else { return Ok(()) };
     durable::write(&config.storage.data_dir.join(FILE), name.as_bytes())
 }
 

@@ -18,12 +18,12 @@ pub(super) fn begin(duties: LeaderDeps, config: &Config, tasks: &TaskTracker, st
     let (consensus, metrics, clock) = (duties.consensus.clone(), duties.metrics.clone(), duties.clock);
     tasks.spawn(duties.agents.clone().run(consensus.clone(), stop.clone()));
     let data_dir = config.storage.data_dir.clone();
-    let writer = MemberFileWriter { consensus: consensus.clone(), authority: duties.authority.clone(), data_dir };
+    let writer = MemberFileWriter { consensus: consensus.clone(), ca: duties.ca.clone(), data_dir };
     tasks.spawn(writer.run(stop.clone()));
     tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(record_two_voters(consensus.clone(), clock))));
     tasks.spawn(leader::run(duties, stop.clone()));
     follow_address(&consensus, config, tasks, stop);
-    tasks.spawn(backup::follow(consensus.clone(), metrics.backup.clone(), stop.clone()));
+    tasks.spawn(backup::update_metrics(consensus.clone(), metrics.backup.clone(), stop.clone()));
     if let Some(listen) = config.peer.listen.filter(|_| !config.discovery.is_off()) {
         let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
         tasks.spawn(leader_search::run(consensus, discovery, listen, stop.clone()));
@@ -33,7 +33,7 @@ pub(super) fn begin(duties: LeaderDeps, config: &Config, tasks: &TaskTracker, st
 /// Follows the addresses of this host, if this node has determined its own and listens on all of them.
 fn follow_address(consensus: &Consensus, config: &Config, tasks: &TaskTracker, stop: &CancellationToken) {
     let listen = config.peer.listen.filter(|listen| listen.ip().is_unspecified() && config.peer.advertise.is_none());
-    let current = build::found_out(config).and_then(|address| address.parse().ok());
+    let current = build::detected_address(config).and_then(|address| address.parse().ok());
     if let (Some(listen), Some(current)) = (listen, current) {
         let address =
             MemberAddress { consensus: consensus.clone(), listen, file: build::address_file(config), current };

@@ -4,9 +4,9 @@ use super::handler::Handler;
 use super::{Node, NodeError, build, datacenter, rejoin};
 use crate::cluster::agent_entry::{self, AgentIdentity};
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry::{self, Entry, JoinParameters, Newcomer};
-use crate::cluster::entry_requests::{EnterError, Entered, EntryHandle, EntryKind, EntryRequest, EntryRequests};
-use crate::cluster::existing_cluster::neighbour;
+use crate::cluster::entry::{self, ClusterEntry, JoinParameters, Newcomer};
+use crate::cluster::entry_requests::{EnterError, EntryHandle, EntryKind, EntryOutcome, EntryRequest, EntryRequests};
+use crate::cluster::existing_cluster::find_member;
 use crate::cluster::identity::IdentityFiles;
 use crate::cluster::token::{Purpose, Token};
 use crate::durable;
@@ -19,13 +19,13 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// Pause after a failure of this host, such as a full disk.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The service manager waits this long for a cluster that admits this node. An operator may have to act.
-const START_MAX: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The role of this host in the cluster that it has entered.
 enum Role {
-    Member(Entry),
+    Member(ClusterEntry),
     /// The host uses the cluster without being a member.
     Agent(AgentIdentity),
 }
@@ -36,7 +36,7 @@ impl Node {
     pub(super) async fn enter(
         &mut self,
         handler: &Handler,
-        (lobby, wishes): (&EntryHandle, &mut EntryRequests),
+        (entry_handle, requests): (&EntryHandle, &mut EntryRequests),
         token: Option<&Arc<Token>>,
         stop: &CancellationToken,
     ) -> Result<(Identity, Option<EntryRequest>), NodeError> {
@@ -45,16 +45,16 @@ impl Node {
         loop {
             let got = tokio::select! {
                 () = stop.cancelled() => return Err(NodeError::Stopped),
-                got = self.way_in(&me, &discovery, handler, (lobby, wishes), token) => got,
+                got = self.join_or_form(&me, &discovery, handler, (entry_handle, requests), token) => got,
             };
-            let (entered, asked) = got;
+            let (entered, requested) = got;
             let kept = match entered {
-                Ok(Role::Member(entry)) => self.keep(entry).await,
+                Ok(Role::Member(entry)) => self.store_entry(entry).await,
                 Ok(Role::Agent(identity)) => match identity.store(&self.config.storage.data_dir) {
                     Ok(()) => {
-                        rejoin::forget_token(&self.config.storage.data_dir);
-                        if let Some(asked) = asked {
-                            asked.answer(Ok(Entered { cluster_id: identity.cluster_id, node_id: 0 }));
+                        rejoin::remove_token(&self.config.storage.data_dir);
+                        if let Some(requested) = requested {
+                            requested.reply(Ok(EntryOutcome { cluster_id: identity.cluster_id, node_id: 0 }));
                         }
                         return Err(NodeError::JoinedAsAgent);
                     }
@@ -62,82 +62,88 @@ impl Node {
                 },
                 Err(error) => Err(error),
             };
-            match (kept, asked) {
-                (Ok(identity), asked) => {
-                    lobby.now("starting as a member", false);
-                    return Ok((identity, asked));
+            match (kept, requested) {
+                (Ok(identity), requested) => {
+                    entry_handle.set_activity("starting as a member", false);
+                    return Ok((identity, requested));
                 }
-                (Err(error), Some(asked)) => {
+                (Err(error), Some(requested)) => {
                     tracing::warn!(%error, "this node is not in a cluster");
-                    asked.answer(Err(error));
+                    requested.reply(Err(error));
                 }
                 (Err(error), None) => {
                     tracing::error!(%error, "this node is not in a cluster; it tries again");
-                    stop.run_until_cancelled(tokio::time::sleep(RETRY)).await;
+                    stop.run_until_cancelled(tokio::time::sleep(RETRY_DELAY)).await;
                 }
             }
         }
     }
 
-    async fn way_in(
+    async fn join_or_form(
         &self,
         me: &Newcomer,
         discovery: &Discovery,
         handler: &Handler,
-        (lobby, wishes): (&EntryHandle, &mut EntryRequests),
+        (entry_handle, requests): (&EntryHandle, &mut EntryRequests),
         token: Option<&Arc<Token>>,
     ) -> (Result<Role, EnterError>, Option<EntryRequest>) {
-        let way =
-            |token, via, wished| JoinParameters { token, via, discovery, lobby, promise: handler.promise(), wished };
-        let asked = match token {
+        let parameters = |token, via, is_interactive| JoinParameters {
+            token,
+            via,
+            discovery,
+            entry_handle,
+            promise: handler.promise(),
+            is_interactive,
+        };
+        let requested = match token {
             Some(token) => {
-                lobby.now("joining with a token", true);
+                entry_handle.set_activity("joining with a token", true);
                 // A host that becomes an agent starts again, which must not look like a start that has failed.
                 let is_agent = matches!(token.purpose(), Purpose::Agent { .. });
-                let patience = if is_agent { Duration::ZERO } else { START_MAX };
-                let joined = self.join(me, way(token, &[], false));
+                let limit = if is_agent { Duration::ZERO } else { READY_TIMEOUT };
+                let joined = self.join(me, parameters(token, &[], false));
                 tokio::select! {
                     biased;
-                    asked = wishes.next() => asked,
-                    joined = self.report_ready(joined, patience) => return (joined, None),
+                    requested = requests.next() => requested,
+                    joined = self.report_ready(joined, limit) => return (joined, None),
                 }
             }
             None => {
-                lobby.now("waiting for `konsulctl cluster init` or `konsulctl cluster join`", true);
+                entry_handle.set_activity("waiting for `konsulctl cluster init` or `konsulctl cluster join`", true);
                 let init =
-                    if me.may_found { "run `konsulctl cluster init` on this host to form one, or " } else { "run " };
+                    if me.may_form { "run `konsulctl cluster init` on this host to form one, or " } else { "run " };
                 tracing::info!("this node is not in a cluster yet: {init}`konsulctl cluster join -` to join one");
                 // Only an operator can continue from here, and may need the start to be complete: systemd must regard the node as ready.
                 self.supervisor.ready_for_operator();
-                wishes.next().await
+                requests.next().await
             }
         };
-        lobby.now("joining or forming a cluster", false);
-        let entered = match &asked.wish {
-            EntryKind::Init if token.is_some() => Err(EnterError::Busy { doing: "joining with a token".to_owned() }),
-            EntryKind::Init if !me.may_found => {
+        entry_handle.set_activity("joining or forming a cluster", false);
+        let entered = match &requested.kind {
+            EntryKind::Init if token.is_some() => Err(EnterError::Busy { activity: "joining with a token".to_owned() }),
+            EntryKind::Init if !me.may_form => {
                 let why = "this node cannot form a cluster, because `cluster.form` is \"never\"".to_owned();
                 Err(EnterError::Refused { why })
             }
-            EntryKind::Init => match neighbour(&discovery.round().await).await {
+            EntryKind::Init => match find_member(&discovery.round().await).await {
                 Some(why) => Err(EnterError::Refused { why }),
                 None => {
-                    let founded = me.found(self.clock.wall().as_millis());
+                    let founded = me.form_cluster(self.clock.wall().as_millis());
                     founded.map(Role::Member).map_err(|error| EnterError::Failed { why: chain(&error) })
                 }
             },
             EntryKind::Join { token, via } => {
-                handler.hold(Arc::new(Token::clone(token)));
-                self.join(me, way(token, via, true)).await
+                handler.set_token(Arc::new(Token::clone(token)));
+                self.join(me, parameters(token, via, true)).await
             }
         };
-        (entered, Some(asked))
+        (entered, Some(requested))
     }
 
-    /// Waits for a cluster that admits this node. If that takes longer than `patience`, the node is reported as ready.
-    pub(super) async fn report_ready<T>(&self, joined: impl Future<Output = T>, patience: Duration) -> T {
+    /// Waits for a cluster that admits this node. If that takes longer than `limit`, the node is reported as ready.
+    pub(super) async fn report_ready<T>(&self, joined: impl Future<Output = T>, limit: Duration) -> T {
         let mut joined = pin!(joined);
-        match timeout(patience, &mut joined).await {
+        match timeout(limit, &mut joined).await {
             Ok(joined) => joined,
             Err(_elapsed) => {
                 self.supervisor.ready_for_operator();
@@ -147,19 +153,19 @@ impl Node {
     }
 
     /// Joins with a token, which determines the role of this host.
-    async fn join(&self, me: &Newcomer, way: JoinParameters<'_>) -> Result<Role, EnterError> {
-        way.check_contacts()?;
-        if let Purpose::Agent { .. } = way.token.purpose() {
-            return agent_entry::join(&way, &me.name, &me.data_dir).await.map(Role::Agent);
+    async fn join(&self, me: &Newcomer, parameters: JoinParameters<'_>) -> Result<Role, EnterError> {
+        parameters.check_contacts()?;
+        if let Purpose::Agent { .. } = parameters.token.purpose() {
+            return agent_entry::join(&parameters, &me.name, &me.data_dir).await.map(Role::Agent);
         }
-        entry::by_token(me, way, || self.clock.wall().as_millis()).await.map(Role::Member)
+        entry::join_with_token(me, parameters, || self.clock.wall().as_millis()).await.map(Role::Member)
     }
 
     /// Stores everything that a member must not forget, before this node acts as one.
-    async fn keep(&mut self, entry: Entry) -> Result<Identity, EnterError> {
+    async fn store_entry(&mut self, entry: ClusterEntry) -> Result<Identity, EnterError> {
         let failed = |error: &(dyn std::error::Error + 'static)| EnterError::Failed { why: chain(error) };
-        let Entry { identity, material, rpc, datacenter: told, .. } = entry;
-        datacenter::store(&self.config, &told).map_err(|error| failed(&error))?;
+        let ClusterEntry { identity, material, rpc, datacenter: reported, .. } = entry;
+        datacenter::store(&self.config, &reported).map_err(|error| failed(&error))?;
         durable::write(&build::address_file(&self.config), rpc.as_bytes()).map_err(|error| failed(&error))?;
         let tls = self.transport.tls().expect("a cluster that is entered is encrypted");
         tls.replace(&material).map_err(|error| failed(&error))?;
@@ -174,8 +180,8 @@ impl Node {
 }
 
 /// Answers the client that requested the entry into a cluster.
-pub(super) fn tell(asked: Option<EntryRequest>, identity: &Identity) {
-    if let Some(asked) = asked {
-        asked.answer(Ok(Entered { cluster_id: identity.cluster_id, node_id: identity.node_id }));
+pub(super) fn reply_entered(requested: Option<EntryRequest>, identity: &Identity) {
+    if let Some(requested) = requested {
+        requested.reply(Ok(EntryOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id }));
     }
 }

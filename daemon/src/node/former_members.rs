@@ -3,7 +3,7 @@
 //! After two take-overs, neither side has the other one as a member, so they would never connect. The leader therefore asks the former
 //! members, and records its findings in the replicated state, where `problems` reads them.
 
-use super::member_reply::ask;
+use super::member_reply::probe;
 use crate::clock::Clock;
 use crate::cluster::take_over::{FormerMember, TakeOver};
 use crate::metrics::PeerMetrics;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 /// The pause between two rounds.
-const PAUSE: Duration = Duration::from_secs(5);
+const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// A node of an older epoch normally stops within seconds. If it answers in this many rounds in a row, it cannot connect to this side.
 const OLDER_ROUNDS_MAX: u32 = 6;
 /// After this time a silent host counts as lost for good, and its address may belong to another one.
@@ -56,7 +56,7 @@ impl FormerMembers {
             } else if let Err(error) = self.round().await {
                 tracing::warn!(error = chain(&error), "cannot check whether former members continue the cluster");
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ROUND_INTERVAL).await;
         }
     }
 
@@ -68,11 +68,11 @@ impl FormerMembers {
         let is_back = |former: &FormerMember| members.iter().any(|member| member.peer.info.rpc == former.rpc);
         let mut after = before.clone();
         after.former.retain(|former| !is_back(former));
-        let asked: Vec<&mut FormerMember> =
+        let requested: Vec<&mut FormerMember> =
             after.former.iter_mut().filter(|former| is_recent || former.separate_since_ms.is_some()).collect();
-        let addresses: Vec<String> = asked.iter().map(|former| former.rpc.clone()).collect();
-        let replies = join_all(addresses.iter().map(|address| ask(&self.pool, address))).await;
-        for (former, reply) in asked.into_iter().zip(replies) {
+        let addresses: Vec<String> = requested.iter().map(|former| former.rpc.clone()).collect();
+        let replies = join_all(addresses.iter().map(|address| probe(&self.pool, address))).await;
+        for (former, reply) in requested.into_iter().zip(replies) {
             let older_rounds = self.older_rounds.entry(former.rpc.clone()).or_default();
             *older_rounds = if reply == MemberReply::OlderEpoch { older_rounds.saturating_add(1) } else { 0 };
             let since_ms = separate_since(former.separate_since_ms, &reply, *older_rounds, now_ms);

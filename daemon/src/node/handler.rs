@@ -5,13 +5,13 @@ use crate::clock::Clock;
 use crate::cluster::catalog_address::{self, OwnAddress};
 use crate::cluster::clock_skew;
 use crate::cluster::datacenter;
-use crate::cluster::enrol::{Enroller, answer_as_newcomer};
-use crate::cluster::identity::Authority;
+use crate::cluster::enrol::{Enroller, respond_as_newcomer};
+use crate::cluster::identity::ClusterCa;
 use crate::cluster::liveness::{self, AgentLiveness};
-use crate::cluster::refusals::{self, Recorded};
+use crate::cluster::refusals::{self, RecordedRefusals};
 use crate::cluster::token::Token;
-use crate::cluster::{FoundingPromise, JoinAnswer, JoinRequest};
-use crate::issuer::{Issuer, MARK};
+use crate::cluster::{FoundingPromise, JoinRequest, JoinResponse};
+use crate::issuer::{Issuer, MESSAGE_TAG};
 use crate::peer::{AgentConnection, DiskStates, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, QuorumStatus};
 use crate::raft::{Consensus, MemberService, RequestingMember};
 use crate::raft_types::{
@@ -30,7 +30,7 @@ use tokio::sync::mpsc;
 /// Services for other members, apart from consensus.
 pub(super) struct Services {
     /// `None` if the certificates come from files.
-    pub(super) authority: Option<Authority>,
+    pub(super) ca: Option<ClusterCa>,
     pub(super) issuer: Issuer,
     pub(super) agents: AgentLiveness,
     pub(super) refusals: Refusals,
@@ -42,18 +42,19 @@ pub(super) struct Services {
 impl MemberService for Services {
     async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
         match request.first() {
-            Some(&MARK) => self.issuer.respond(from, request).await,
-            Some(&liveness::MARK) => self.agents.answer(&request),
-            Some(&datacenter::MARK) => datacenter::answer(&self.datacenter),
-            Some(&catalog_address::MARK) => self.address.wanted().await.encode(),
-            Some(&clock_skew::MARK) => clock_skew::answer(self.clock),
-            Some(&refusals::MARK) => {
+            Some(&MESSAGE_TAG) => self.issuer.respond(from, request).await,
+            Some(&liveness::MESSAGE_TAG) => self.agents.handle_report(&request),
+            Some(&datacenter::MESSAGE_TAG) => datacenter::respond(&self.datacenter),
+            Some(&catalog_address::MESSAGE_TAG) => self.address.wanted().await.encode(),
+            Some(&clock_skew::MESSAGE_TAG) => clock_skew::respond(self.clock),
+            Some(&refusals::MESSAGE_TAG) => {
                 let own = &self.refusals;
-                let own = Recorded { refusals: own.listed(), forgotten: own.forgotten(), since_ms: own.since_ms() };
-                refusals::answer(&request, &own, || self.refusals.clear(self.clock.wall().as_millis()))
+                let own =
+                    RecordedRefusals { refusals: own.to_api(), forgotten: own.evicted(), since_ms: own.since_ms() };
+                refusals::respond(&request, &own, || self.refusals.clear(self.clock.wall().as_millis()))
             }
-            Some(_) | None => match &self.authority {
-                Some(authority) => authority.respond(from, request).await,
+            Some(_) | None => match &self.ca {
+                Some(ca) => ca.respond(from, request).await,
                 // The sender rejects an empty answer.
                 None => Bytes::new(),
             },
@@ -103,7 +104,7 @@ impl Handler {
     }
 
     /// Marks this node as a member.
-    pub(super) fn begin(&self, local: LocalIdentity, consensus: Consensus) {
+    pub(super) fn set_member(&self, local: LocalIdentity, consensus: Consensus) {
         self.local.store(Arc::new(local));
         assert!(self.consensus.set(consensus).is_ok(), "a node becomes a member once");
     }
@@ -115,7 +116,7 @@ impl Handler {
     }
 
     /// Sets the token with which this node joins. Other holders of the same token may ask this node for its promise.
-    pub(super) fn hold(&self, token: Arc<Token>) {
+    pub(super) fn set_token(&self, token: Arc<Token>) {
         self.token.store(Some(token));
     }
 
@@ -128,19 +129,19 @@ impl Handler {
         self.consensus.get().ok_or_else(|| "this node is not a member of a cluster yet".to_owned())
     }
 
-    async fn admit(&self, from: &PeerIdentity, request: JoinRequest) -> JoinAnswer {
+    async fn admit(&self, from: &PeerIdentity, request: JoinRequest) -> JoinResponse {
         if request.name != from.name {
             let why = format!("the request is from {:?}, but the certificate belongs to {:?}", request.name, from.name);
-            return JoinAnswer::Refused { why };
+            return JoinResponse::Refused { why };
         }
         if self.consensus.get().is_none() {
-            let promised = request.former && self.promise.give(&request.name);
-            return JoinAnswer::NotMember { promised };
+            let promised = request.wants_to_form && self.promise.give(&request.name);
+            return JoinResponse::NotMember { promised };
         }
         match self.enroller.get() {
             Some(enroller) => enroller.admit_certified(from, request).await,
             // This node has just become a member. It admits no node before it can record that in the audit.
-            None => JoinAnswer::NotLeader { rpc: String::new() },
+            None => JoinResponse::NotLeader { rpc: String::new() },
         }
     }
 }
@@ -207,7 +208,7 @@ impl PeerHandler for Handler {
     async fn join(&self, from: PeerIdentity, request: Bytes) -> Bytes {
         let answer = match JoinRequest::decode(&request) {
             Ok(request) => self.admit(&from, request).await,
-            Err(error) => JoinAnswer::Refused { why: error.to_string() },
+            Err(error) => JoinResponse::Refused { why: error.to_string() },
         };
         tracing::info!(name = %from.name, from = %from.address, ?answer, "a node requested to join");
         Bytes::from(answer.encode())
@@ -231,14 +232,14 @@ impl PeerHandler for Handler {
     fn on_rejected(&self, from: SocketAddr, why: &str) {
         // Before this node is a member there is no audit, and no cluster to join.
         if let Some(enroller) = self.enroller.get() {
-            enroller.turned_away(canonical(from), why);
+            enroller.record_rejection(canonical(from), why);
         }
     }
 
     async fn enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> Bytes {
         match self.enroller.get() {
-            Some(enroller) => enroller.answer(canonical(from), &exporter, &request).await,
-            None => answer_as_newcomer(self.token.load().as_deref(), &self.promise, &exporter, &request),
+            Some(enroller) => enroller.respond(canonical(from), &exporter, &request).await,
+            None => respond_as_newcomer(self.token.load().as_deref(), &self.promise, &exporter, &request),
         }
     }
 }

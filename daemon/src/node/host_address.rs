@@ -1,7 +1,7 @@
 //! Keeps the address of an agent current in the catalog: that of `node.address`, or else the one from which it connects to the servers.
 
 use super::remote_catalog::RemoteCatalog;
-use crate::checks::{Catalog as _, CatalogError, Part};
+use crate::checks::{Catalog as _, CatalogError, RowSelection};
 use crate::cluster::catalog_address::AddressChoice;
 use crate::cluster::local;
 use crate::config::NodeSection;
@@ -14,11 +14,11 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// Pause between two reads of the addresses of this host.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause until the leader has registered this host, and after a write, which a concurrent one of the same row may undo.
 const SETTLE_DELAY: Duration = Duration::from_millis(250);
 /// Pause after a refusal. Behind NAT, servers see another address than this host has.
-const REFUSED: Duration = Duration::from_secs(600);
+const REFUSED_BACKOFF: Duration = Duration::from_secs(600);
 const EARLIER_MAX: usize = 8;
 
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +58,7 @@ pub(super) async fn follow(catalog: Arc<RemoteCatalog>, upstream: Upstream, host
             }
             Err(AddressError::Catalog(error)) => {
                 tracing::debug!(error = chain(&error), "the new address of this host was not written to the catalog");
-                if let CatalogError::Failed(_) = error { LOOK } else { REFUSED }
+                if let CatalogError::Failed(_) = error { POLL_INTERVAL } else { REFUSED_BACKOFF }
             }
             Err(error @ (AddressError::NoMatch(_) | AddressError::Refused(..))) => {
                 if !std::mem::replace(&mut is_reported, true) {
@@ -67,7 +67,7 @@ pub(super) async fn follow(catalog: Arc<RemoteCatalog>, upstream: Upstream, host
                         "this host keeps its present address in the catalog, and tries again"
                     );
                 }
-                LOOK
+                POLL_INTERVAL
             }
         };
         sleep(pause).await;
@@ -81,7 +81,7 @@ async fn write(
     host: &NodeSection,
     earlier: &mut EarlierAddresses,
 ) -> Result<Duration, AddressError> {
-    let rows = catalog.part(&host.name, &Part::default()).await?;
+    let rows = catalog.selected_rows(&host.name, &RowSelection::default()).await?;
     let known = rows.node().map_err(|error| CatalogError::Failed(error.into()))?;
     let Some(known) = known.map(|row| row.value) else { return Ok(SETTLE_DELAY) };
     let own = local::permanent_addresses();
@@ -90,7 +90,7 @@ async fn write(
         None => earlier.select(known.address.parse().ok(), &own),
     };
     let address = chosen.map(|ip| ip.to_string()).or_else(|| new_address(known.address, upstream.server()));
-    let Some(address) = address.filter(|address| address != known.address) else { return Ok(LOOK) };
+    let Some(address) = address.filter(|address| address != known.address) else { return Ok(POLL_INTERVAL) };
     let node = Node { address: &address, ..known.clone() };
     let write = CatalogWrite::Register(Registration { node, ..Registration::default() });
     match chosen {
@@ -110,7 +110,7 @@ fn new_address(known: &str, server: Option<String>) -> Option<String> {
     // The port has no meaning here.
     let (before, any) = (SocketAddr::new(ip, 1), SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 1));
     let servers: Vec<String> = server.into_iter().collect();
-    let now: SocketAddr = local::advertised_again(&before.to_string(), any, &servers).parse().ok()?;
+    let now: SocketAddr = local::current_address(&before.to_string(), any, &servers).parse().ok()?;
     (now.ip() != ip).then(|| now.ip().to_string())
 }
 

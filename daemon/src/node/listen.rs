@@ -3,7 +3,7 @@
 use super::NodeError;
 use crate::config::{Config, is_ipv6_only};
 use crate::dns::{self, DnsConfig};
-use crate::http::{self, AdminSocketError, Listeners, Listening};
+use crate::http::{self, AdminSocketError, ListenSocket, Listeners};
 use crate::systemd::{PassedSockets, SocketsError, is_enabled, open_port};
 use crate::telemetry::chain;
 use rustix::fs::{Access, access};
@@ -39,17 +39,17 @@ pub(super) struct Ports {
     /// The socket for other nodes that was passed to a cluster of one.
     pub(super) unserved_rpc: Option<TcpListener>,
     /// All addresses, for display.
-    pub(super) list: Vec<Listening>,
+    pub(super) list: Vec<ListenSocket>,
     /// The file of an admin socket that this process created and has to remove.
-    pub(super) own_admin: Option<OwnFile>,
+    pub(super) admin_file: Option<SocketFile>,
 }
 
 /// A file that is removed when this value is dropped.
-pub(super) struct OwnFile {
+pub(super) struct SocketFile {
     path: PathBuf,
 }
 
-impl Drop for OwnFile {
+impl Drop for SocketFile {
     fn drop(&mut self) {
         // Another process may have removed or replaced the file. If it remains, the next start handles it.
         drop(std::fs::remove_file(&self.path));
@@ -57,7 +57,7 @@ impl Drop for OwnFile {
 }
 
 /// Takes the sockets that were passed to this process. Unknown names are an error.
-pub(super) fn passed() -> Result<PassedSockets, SocketsError> {
+pub(super) fn passed_sockets() -> Result<PassedSockets, SocketsError> {
     let passed = PassedSockets::take()?;
     passed.check_names(&[HTTP, HTTPS, RPC, DNS, ADMIN, STATE])?;
     Ok(passed)
@@ -74,13 +74,13 @@ impl Ports {
         if config.http.listen.is_empty() && passed.close(HTTP) > 0 {
             tracing::warn!("a socket for plain HTTP was passed, but http.listen is empty: stop konsul-http.socket");
         }
-        let tcp = take(HTTP, &config.http.listen, passed.tcp(HTTP)?, &mut list)?;
-        let https = take(HTTPS, &config.http.https.listen, passed.tcp(HTTPS)?, &mut list)?;
-        let issuers = take(ISSUERS, &config.http.https.issuer_listen, Vec::new(), &mut list)?;
+        let tcp = adopt_or_bind(HTTP, &config.http.listen, passed.tcp(HTTP)?, &mut list)?;
+        let https = adopt_or_bind(HTTPS, &config.http.https.listen, passed.tcp(HTTPS)?, &mut list)?;
+        let issuers = adopt_or_bind(ISSUERS, &config.http.https.issuer_listen, Vec::new(), &mut list)?;
         let dns = dns_sockets(&config.dns, &mut passed, &mut list)?;
-        let (admin, own_admin) = admin_socket(config, passed.unix(ADMIN)?, &mut list)?;
+        let (admin, admin_file) = admin_socket(config, passed.unix(ADMIN)?, &mut list)?;
         let http = Listeners { tcp, admin, ..Listeners::default() };
-        Ok(Ports { http, https, issuers, dns, rpc, unserved_rpc, list, own_admin })
+        Ok(Ports { http, https, issuers, dns, rpc, unserved_rpc, list, admin_file })
     }
 }
 
@@ -97,20 +97,20 @@ fn unserved(passed: Vec<std::net::TcpListener>) -> Result<Option<TcpListener>, N
 fn peer_listeners(
     wanted: SocketAddr,
     passed: Vec<std::net::TcpListener>,
-    list: &mut Vec<Listening>,
+    list: &mut Vec<ListenSocket>,
 ) -> Result<Vec<TcpListener>, NodeError> {
     let ipv4 = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), wanted.port());
     let is_deaf = wanted == SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), wanted.port())
         && !passed.is_empty()
         && passed.iter().all(|listener| listener.local_addr().is_ok_and(|address| address == ipv4));
     if !is_deaf {
-        return take(RPC, &[wanted], passed, list);
+        return adopt_or_bind(RPC, &[wanted], passed, list);
     }
     let bound = bind(wanted, &[ipv4, wanted]).map_err(|source| NodeError::Listen { address: wanted, source })?;
     tracing::info!(socket = RPC, address = %wanted, "opened another socket, because the passed one accepts only IPv4");
-    list.push(Listening { name: RPC, address: wanted.to_string(), is_passed: false });
+    list.push(ListenSocket { name: RPC, address: wanted.to_string(), is_from_systemd: false });
     let mut listeners = vec![bound];
-    listeners.extend(take(RPC, &[ipv4], passed, list)?);
+    listeners.extend(adopt_or_bind(RPC, &[ipv4], passed, list)?);
     Ok(listeners)
 }
 
@@ -128,19 +128,19 @@ fn bind(address: SocketAddr, configured: &[SocketAddr]) -> io::Result<TcpListene
 }
 
 /// Returns the passed sockets if there are any, and otherwise binds all configured addresses.
-fn take(
+fn adopt_or_bind(
     name: &'static str,
     configured: &[SocketAddr],
     passed: Vec<std::net::TcpListener>,
-    list: &mut Vec<Listening>,
+    list: &mut Vec<ListenSocket>,
 ) -> Result<Vec<TcpListener>, NodeError> {
-    let is_passed = !passed.is_empty();
+    let is_from_systemd = !passed.is_empty();
     let mut listeners = Vec::new();
     for listener in passed {
         let adopted = TcpListener::from_std(listener);
         listeners.push(adopted.map_err(|source| NodeError::Adopt { name, source })?);
     }
-    if !is_passed {
+    if !is_from_systemd {
         for address in configured {
             let bound = bind(*address, configured);
             listeners.push(bound.map_err(|source| NodeError::Listen { address: *address, source })?);
@@ -149,11 +149,11 @@ fn take(
     let mut addresses = Vec::new();
     for listener in &listeners {
         let address = listener.local_addr().map_err(|source| NodeError::Adopt { name, source })?;
-        tracing::info!(socket = name, %address, passed = is_passed, "listening");
-        list.push(Listening { name, address: address.to_string(), is_passed });
+        tracing::info!(socket = name, %address, passed = is_from_systemd, "listening");
+        list.push(ListenSocket { name, address: address.to_string(), is_from_systemd });
         addresses.push(address);
     }
-    if is_passed && !configured.iter().all(|address| addresses.contains(address)) {
+    if is_from_systemd && !configured.iter().all(|address| addresses.contains(address)) {
         tracing::warn!(
             socket = name,
             ?addresses,
@@ -168,7 +168,7 @@ fn take(
 fn dns_sockets(
     config: &DnsConfig,
     passed: &mut PassedSockets,
-    list: &mut Vec<Listening>,
+    list: &mut Vec<ListenSocket>,
 ) -> Result<dns::Sockets, NodeError> {
     if config.listen.is_empty() {
         if passed.close(DNS) > 0 {
@@ -184,9 +184,9 @@ fn dns_sockets(
         return Ok(dns::Sockets::default());
     }
     let (udp, tcp) = (passed.udp(DNS)?, passed.tcp(DNS)?);
-    let is_passed = !udp.is_empty() || !tcp.is_empty();
+    let is_from_systemd = !udp.is_empty() || !tcp.is_empty();
     let mut sockets = dns::Sockets { udp, tcp };
-    if !is_passed {
+    if !is_from_systemd {
         for address in &config.listen {
             match own_dns_sockets(*address, &config.listen) {
                 Ok((udp, tcp)) => {
@@ -209,8 +209,8 @@ fn dns_sockets(
     addresses.sort();
     addresses.dedup();
     for address in addresses {
-        tracing::info!(socket = DNS, %address, passed = is_passed, "listening");
-        list.push(Listening { name: DNS, address: address.to_string(), is_passed });
+        tracing::info!(socket = DNS, %address, passed = is_from_systemd, "listening");
+        list.push(ListenSocket { name: DNS, address: address.to_string(), is_from_systemd });
     }
     Ok(sockets)
 }
@@ -232,43 +232,43 @@ fn own_dns_sockets(address: SocketAddr, configured: &[SocketAddr]) -> io::Result
 fn admin_socket(
     config: &Config,
     passed: Vec<std::os::unix::net::UnixListener>,
-    list: &mut Vec<Listening>,
-) -> Result<(Vec<UnixListener>, Option<OwnFile>), NodeError> {
-    let is_passed = !passed.is_empty();
-    let (bound, own) = if is_passed { (passed, None) } else { own_admin_socket(config)? };
+    list: &mut Vec<ListenSocket>,
+) -> Result<(Vec<UnixListener>, Option<SocketFile>), NodeError> {
+    let is_from_systemd = !passed.is_empty();
+    let (bound, own) = if is_from_systemd { (passed, None) } else { own_admin_socket(config)? };
     let mut listeners = Vec::new();
     for listener in bound {
         let adopt = |source| NodeError::Adopt { name: ADMIN, source };
         let at = listener.local_addr().map_err(adopt)?;
-        let file = own.as_ref().map(|own: &OwnFile| own.path.as_path()).or(at.as_pathname());
+        let file = own.as_ref().map(|own: &SocketFile| own.path.as_path()).or(at.as_pathname());
         let address = file.map_or_else(|| "without a name".to_owned(), |path| path.display().to_string());
-        tracing::info!(socket = ADMIN, %address, passed = is_passed, "listening");
-        list.push(Listening { name: ADMIN, address, is_passed });
+        tracing::info!(socket = ADMIN, %address, passed = is_from_systemd, "listening");
+        list.push(ListenSocket { name: ADMIN, address, is_from_systemd });
         listeners.push(UnixListener::from_std(listener).map_err(adopt)?);
     }
     Ok((listeners, own))
 }
 
-fn own_file(path: &Path) -> Result<Bound, AdminSocketError> {
+fn bind_admin_file(path: &Path) -> Result<AdminSockets, AdminSocketError> {
     let listener = http::bind_admin_socket(path)?;
-    Ok((vec![listener], Some(OwnFile { path: path.to_owned() })))
+    Ok((vec![listener], Some(SocketFile { path: path.to_owned() })))
 }
 
-type Bound = (Vec<std::os::unix::net::UnixListener>, Option<OwnFile>);
+type AdminSockets = (Vec<std::os::unix::net::UnixListener>, Option<SocketFile>);
 
 /// Opens the configured admin socket. Without one it tries the socket of the host, then one in the data directory if the host has
 /// no place for it or another node uses it. Each node needs its own, because nothing else proves that a client administers its
 /// host.
-fn own_admin_socket(config: &Config) -> Result<Bound, NodeError> {
+fn own_admin_socket(config: &Config) -> Result<AdminSockets, NodeError> {
     if let Some(path) = &config.http.admin_socket {
-        return Ok(own_file(path)?);
+        return Ok(bind_admin_file(path)?);
     }
     let of_host = Path::new(ADMIN_SOCKET);
     let has_place = of_host.parent().is_some_and(|place| access(place, Access::WRITE_OK).is_ok());
     let in_data = config.storage.data_dir.join(ADMIN_FILE);
     let places = has_place.then_some(of_host).into_iter().chain([in_data.as_path()]);
     for path in places {
-        match own_file(path) {
+        match bind_admin_file(path) {
             Ok(bound) => return Ok(bound),
             Err(error) => tracing::info!(error = %chain(&error), "cannot create the admin socket at this path"),
         }

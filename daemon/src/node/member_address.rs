@@ -11,9 +11,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 /// Pause between two reads of the addresses of this host.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause while the raft core has not published the members yet.
-const LOOK_FOR_MEMBERS: Duration = Duration::from_millis(50);
+const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The address that this member publishes.
 pub(super) struct MemberAddress {
@@ -28,22 +28,22 @@ impl MemberAddress {
     /// Announces each new address of this host. Never returns.
     pub(super) async fn follow(mut self) {
         // The node returns to these addresses whenever the host has them. So an address that comes late wins over one that came earlier.
-        let usual: Vec<SocketAddr> = self.stated().await.into_iter().chain([self.current]).collect();
+        let usual: Vec<SocketAddr> = self.in_membership().await.into_iter().chain([self.current]).collect();
         loop {
             if let Some(now) = self.determine(&usual).await.filter(|now| *now != self.current) {
                 self.move_to(now).await;
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns the address that the membership has for this node, if other hosts could use it.
-    async fn stated(&self) -> Option<SocketAddr> {
+    async fn in_membership(&self) -> Option<SocketAddr> {
         loop {
             if let Some(myself) = self.consensus.member(self.consensus.identity().node_id) {
                 return myself.info.rpc.parse().ok().filter(|stated: &SocketAddr| !stated.ip().is_loopback());
             }
-            sleep(LOOK_FOR_MEMBERS).await;
+            sleep(MEMBERS_POLL_INTERVAL).await;
         }
     }
 
@@ -52,7 +52,7 @@ impl MemberAddress {
         let listen = self.listen;
         let known = [usual, &[self.current]].concat();
         // A host with many containers has hundreds of interfaces.
-        if let Some(kept) = spawn_blocking(move || local::kept(&known, listen)).await.ok()? {
+        if let Some(kept) = spawn_blocking(move || local::first_owned(&known, listen)).await.ok()? {
             return Some(kept);
         }
         let reached = self.consensus.announcer().reached_addresses().await;

@@ -1,6 +1,6 @@
 //! Keeps a copy of what a member needs to contact its cluster. The original is in the log, and this copy is read only if that is damaged.
 
-use crate::cluster::identity::{Authority, AuthorityError};
+use crate::cluster::identity::{ClusterCa, ClusterCaError};
 use crate::durable::{self, DurableError};
 use crate::raft::Consensus;
 use crate::storage::Identity;
@@ -33,7 +33,7 @@ pub(super) struct MemberFile {
 #[derive(Debug, thiserror::Error)]
 enum UpdateError {
     #[error("read the CA of the cluster")]
-    Authority(#[from] AuthorityError),
+    Ca(#[from] ClusterCaError),
     #[error("encode the file")]
     Encode(#[from] serde_json::Error),
     #[error("write the file")]
@@ -56,7 +56,7 @@ impl MemberFile {
 /// Writes the file whenever its content changes.
 pub(super) struct MemberFileWriter {
     pub(super) consensus: Consensus,
-    pub(super) authority: Option<Authority>,
+    pub(super) ca: Option<ClusterCa>,
     pub(super) data_dir: PathBuf,
 }
 
@@ -90,12 +90,12 @@ impl MemberFileWriter {
     }
 
     /// Returns `None` while this node does not know its cluster yet.
-    fn current(&self) -> Result<Option<MemberFile>, AuthorityError> {
+    fn current(&self) -> Result<Option<MemberFile>, ClusterCaError> {
         let Identity { cluster_id, node_id, name, epoch, .. } = self.consensus.identity().clone();
         let members = self.consensus.status().members.into_iter().map(|member| member.peer);
         let others: Vec<String> = members.filter(|peer| peer.id != node_id).map(|peer| peer.info.rpc).collect();
-        let pin = self.authority.as_ref().map(Authority::pin).transpose()?.flatten();
-        let lacks_pin = self.authority.is_some() && pin.is_none();
+        let pin = self.ca.as_ref().map(ClusterCa::pin).transpose()?.flatten();
+        let lacks_pin = self.ca.is_some() && pin.is_none();
         if self.consensus.member(node_id).is_none() || lacks_pin {
             return Ok(None);
         }

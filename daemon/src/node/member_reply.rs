@@ -10,13 +10,13 @@ use std::io;
 use std::time::Duration;
 
 /// Time limit for a member whose host accepts the connection. A host that is off costs one second.
-const ANSWER: Duration = Duration::from_secs(6);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Returns the reply of the node at this address.
-pub(super) async fn ask(pool: &Pool, address: &str) -> MemberReply {
-    let disk = match probe_member(pool, address, ANSWER).await {
+pub(super) async fn probe(pool: &Pool, address: &str) -> MemberReply {
+    let disk = match probe_member(pool, address, RESPONSE_TIMEOUT).await {
         Ok(peer) => peer.greeting.disk,
-        Err(error) => return reply_in(&error),
+        Err(error) => return reply_from_error(&error),
     };
     let Some(disk) = disk else { return MemberReply::Silent("it does not report the end of its log".to_owned()) };
     let term = disk.last.map_or(0, |last| last.committed_leader_id().term);
@@ -24,7 +24,7 @@ pub(super) async fn ask(pool: &Pool, address: &str) -> MemberReply {
 }
 
 /// Returns what a failed request shows about the member.
-fn reply_in(error: &CallError) -> MemberReply {
+fn reply_from_error(error: &CallError) -> MemberReply {
     if is_expired(error) {
         return MemberReply::Expired;
     }

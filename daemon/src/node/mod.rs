@@ -1,9 +1,10 @@
 //! Assembles a node from its parts, and defines the order in which they start and stop. The logic is in the parts.
 
 mod agent_host;
-mod authority;
 mod build;
+mod ca_setup;
 mod catalog;
+mod client_gate;
 mod collector;
 mod damaged_log;
 mod data_dir;
@@ -18,7 +19,6 @@ mod member_address;
 mod member_file;
 mod member_reply;
 pub mod offline;
-mod opening;
 mod power_off;
 mod recovered;
 mod rejoin;
@@ -38,7 +38,7 @@ use crate::cluster::entry_requests::{EnterError, EntryHandle};
 use crate::cluster::identity::IdentityFiles;
 use crate::cluster::token::{BadToken, Purpose, Token};
 use crate::cluster::{self, local};
-use crate::config::{Config, Loaded};
+use crate::config::{Config, LoadedConfig};
 use crate::http::{AdminSocketError, PortKind, TlsPort};
 use crate::metrics::Metrics;
 use crate::peer::{Pool, Transport};
@@ -50,7 +50,7 @@ use crate::text_file;
 use crate::tls::{ClientTls, Tls, TlsError, warn_if_exposed};
 use crate::watch::Watches;
 use handler::Handler;
-use listen::OwnFile;
+use listen::SocketFile;
 use rejoin::Rejoin;
 use std::error::Error;
 use std::io;
@@ -69,7 +69,7 @@ const PEER_CONNECTIONS_MAX: usize = 1024;
 /// A node with open storage, whose ports are still closed.
 pub struct Node {
     config: Config,
-    loaded: Loaded,
+    loaded: LoadedConfig,
     clock: Clock,
     metrics: Metrics,
     storage: Storage,
@@ -79,7 +79,7 @@ pub struct Node {
     supervisor: Supervisor,
     /// Taken when the node starts.
     conditions: Option<Conditions>,
-    sight: StatusSources,
+    status_sources: StatusSources,
 }
 
 /// A node that serves.
@@ -90,7 +90,7 @@ pub struct Running {
     http: HttpServer,
     stop_peers: CancellationToken,
     supervisor: Supervisor,
-    own_admin: Option<OwnFile>,
+    admin_socket: Option<SocketFile>,
     rejoin: Rejoin,
 }
 
@@ -112,11 +112,11 @@ impl HttpServer {
 
 /// The end of a process that ran a node or an agent. The log already contains the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum ExitReason {
     /// The operator or the service manager requested it.
     Requested,
     /// The next process joins a cluster.
-    StartsAgain,
+    Restart,
     /// The node or host left its cluster at the request of one of its clients.
     Left,
     /// The node or host was removed from its cluster.
@@ -130,12 +130,12 @@ pub enum End {
     Failed,
 }
 
-impl End {
+impl ExitReason {
     /// Returns whether the process completes requests and transfers leadership first.
     pub fn drains(self) -> bool {
         match self {
-            End::Requested | End::StartsAgain | End::Left | End::Removed => true,
-            End::Excluded | End::TooOld | End::Failed => false,
+            ExitReason::Requested | ExitReason::Restart | ExitReason::Left | ExitReason::Removed => true,
+            ExitReason::Excluded | ExitReason::TooOld | ExitReason::Failed => false,
         }
     }
 }
@@ -226,16 +226,16 @@ impl NodeError {
 
 impl Node {
     /// Opens the storage, verifies it and recovers it. No port is opened yet.
-    pub async fn open(loaded: Loaded, stop: &CancellationToken) -> Result<Node, NodeError> {
-        let mut passed = listen::passed()?;
+    pub async fn open(loaded: LoadedConfig, stop: &CancellationToken) -> Result<Node, NodeError> {
+        let mut passed = listen::passed_sockets()?;
         let started = supervise::start();
         let (supervisor, conditions) = started.map_err(|source| NodeError::Supervisor { source })?;
         let mut config = loaded.config().clone();
         config.learn_datacenter(datacenter::learned(&config)?);
-        let (clock, sight) = (Clock::start(), StatusSources::default());
+        let (clock, status_sources) = (Clock::start(), StatusSources::default());
         let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
-        sight.tell(&supervisor, &metrics);
-        let wanted = wanted_storage(&config, &mut passed)?;
+        status_sources.connect(&supervisor, &metrics);
+        let wanted = storage_config(&config, &mut passed)?;
         let left_behind = storage::left_behind(&wanted.data_dir);
         let left_behind =
             left_behind.map_err(|source| NodeError::Marker { data_dir: wanted.data_dir.clone(), source })?;
@@ -260,8 +260,8 @@ impl Node {
             let (found, configured) = (identity.name.clone(), config.node.name.clone());
             return Err(NodeError::Name { found, configured });
         }
-        let config = of_member(config, &storage)?;
-        let mut config = if rejoin::token(&wanted.data_dir)?.is_some() { config.of_entered() } else { config };
+        let config = member_config(config, &storage)?;
+        let mut config = if rejoin::token(&wanted.data_dir)?.is_some() { config.for_joined_node() } else { config };
         config.peer.listen = config.peer.listen.map(|listen| local::listener(listen, &build::info(&config).rpc));
         let space = Space::open(space_config, metrics.storage.clone());
         let space = Arc::new(space.map_err(|source| NodeError::Space { source })?);
@@ -277,7 +277,7 @@ impl Node {
             passed,
             supervisor,
             conditions: Some(conditions),
-            sight,
+            status_sources,
         })
     }
 
@@ -305,14 +305,14 @@ impl Node {
         lobby: &EntryHandle,
         stop: &CancellationToken,
     ) -> Result<Identity, NodeError> {
-        let seat = build::seat(&self.config);
-        lobby.now("joining the cluster of its static peers, or forming it with them", false);
-        let joined = Box::pin(cluster::begin(&seat, pool, handler.promise()));
-        let (identity, told) = tokio::select! {
+        let seat = build::new_node(&self.config);
+        lobby.set_activity("joining the cluster of its static peers, or forming it with them", false);
+        let joined = Box::pin(cluster::join_or_form(&seat, pool, handler.promise()));
+        let (identity, reported) = tokio::select! {
             joined = self.report_ready(joined, supervise::LEADER_TIMEOUT) => joined,
             () = stop.cancelled() => return Err(NodeError::Stopped),
         };
-        let stored = datacenter::store(&self.config, &told);
+        let stored = datacenter::store(&self.config, &reported);
         stored.map_err(|error| NodeError::Identity { source: io::Error::other(error) })?;
         let written = self.storage.become_member(identity.clone()).await;
         written.map_err(|source| NodeError::Identity { source })?;
@@ -322,23 +322,23 @@ impl Node {
 
 impl Running {
     /// Waits until there is a reason to stop, and logs it.
-    pub async fn until_stopped(&self, stop: &CancellationToken) -> End {
+    pub async fn until_stopped(&self, stop: &CancellationToken) -> ExitReason {
         let rejoins = |reason: String| {
             tracing::warn!(%reason, "this node restarts to join a cluster");
-            End::StartsAgain
+            ExitReason::Restart
         };
         tokio::select! {
-            () = stop.cancelled() => End::Requested,
+            () = stop.cancelled() => ExitReason::Requested,
             reason = self.consensus.failure() => match self.consensus.state().version_error() {
                 Some(reason) => {
                     let message_id = events::NEWER_NEEDED;
                     tracing::error!(message_id, %reason, "this binary is too old for its cluster and stops; install \
                                                           the version of the other nodes");
-                    End::TooOld
+                    ExitReason::TooOld
                 }
                 None => {
                     tracing::error!(message_id = events::NODE_FAILED, %reason, "the node cannot continue");
-                    End::Failed
+                    ExitReason::Failed
                 }
             },
             reason = self.rejoin.until_due() => rejoins(reason),
@@ -349,14 +349,14 @@ impl Running {
 
     /// Logs why this node is no longer a member. A node that was left behind marks its data so that it does not start again. Otherwise
     /// it could serve again while it cannot reach the recovered cluster.
-    fn departed(&self, reason: &str) -> End {
+    fn departed(&self, reason: &str) -> ExitReason {
         if self.consensus.is_left_behind() {
             if let Err(error) = storage::mark_left_behind(&self.rejoin.data_dir, reason) {
                 tracing::error!(%error, "cannot record that the cluster continued without this node");
             }
             tracing::error!(%reason, "the cluster continued without this node, which stops; to join again, run `konsulctl \
                                       recover rejoin -` with a token of the cluster");
-            return End::Excluded;
+            return ExitReason::Excluded;
         }
         if self.consensus.announcer().is_duplicate_process() {
             let message_id = events::DUPLICATE_PROCESS;
@@ -366,16 +366,16 @@ impl Running {
                 "this process stops: if this host is a copy, empty its data directory and join the cluster again; if \
                  the other host is the copy, stop that one and start this one again"
             );
-            return End::Excluded;
+            return ExitReason::Excluded;
         }
         if self.consensus.is_leaving() {
             tracing::info!(%reason, "this node has left its cluster and stops; to join again, start it with an empty data directory");
-            return End::Left;
+            return ExitReason::Left;
         }
         let message_id = events::NODE_REMOVED;
         tracing::warn!(message_id, %reason, "this node was removed from the cluster and stops; to join again, \
                                              start it with an empty data directory");
-        End::Removed
+        ExitReason::Removed
     }
 
     /// Stops the parts of the node in order.
@@ -387,7 +387,7 @@ impl Running {
         // Blocking queries return with the current index, and other requests are completed.
         supervise::stopping(&self.supervisor, "completing the requests in progress");
         self.http.close().await;
-        drop(self.own_admin);
+        drop(self.admin_socket);
         // Before consensus stops, so that no peer gets a response from a core that is shutting down.
         supervise::stopping(&self.supervisor, "closing the storage");
         self.stop_peers.cancel();
@@ -434,19 +434,19 @@ fn token_in(path: &Path) -> Option<Token> {
 
 /// Returns the configuration of a node that has entered a cluster earlier. It remains a member, whatever the configuration says
 /// now.
-fn of_member(config: Config, storage: &Storage) -> Result<Config, NodeError> {
+fn member_config(config: Config, storage: &Storage) -> Result<Config, NodeError> {
     let may_be = storage.identity.is_some() && config.cluster.peers.is_empty() && config.tls.files.is_none();
     if !may_be {
         return Ok(config);
     }
     let kept = IdentityFiles::in_data_dir(&config.storage.data_dir).load();
     let kept = kept.map_err(build::TransportError::from)?;
-    Ok(if kept.is_some() { config.of_entered() } else { config })
+    Ok(if kept.is_some() { config.for_joined_node() } else { config })
 }
 
 /// Returns the storage configuration, with the directory that the service manager has kept open since an earlier process of this
 /// node.
-fn wanted_storage(config: &Config, passed: &mut PassedSockets) -> Result<StorageConfig, NodeError> {
+fn storage_config(config: &Config, passed: &mut PassedSockets) -> Result<StorageConfig, NodeError> {
     let kept = passed.stored_fds(listen::STATE)?;
     Ok(StorageConfig { held_fds: kept.into_iter().map(Arc::new).collect(), ..config.storage() })
 }

@@ -3,7 +3,7 @@
 //! The services of the lost members are kept at the same time, before the leader would remove them with their hosts, and the recovery is
 //! recorded.
 
-use crate::backup::{RestoreError, keep_for_lost_members, leap};
+use crate::backup::{RestoreError, keep_for_lost_members, leap_index};
 use crate::cluster::audit::{event, origin};
 use crate::cluster::take_over::TakeOver;
 use crate::raft::{Consensus, Consistency, IndexJumpError, ProposeError, ReadError, continue_beyond};
@@ -15,12 +15,12 @@ use tokio_util::sync::CancellationToken;
 
 /// The record with the epoch of the last recovery after which the log was moved forward.
 const KEY: &[u8] = b"recovered";
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A disk with space for a snapshot needs less time. Without that space, operators must be able to reach the node to delete data.
-const PATIENCE: Duration = Duration::from_secs(60);
+const LEAP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
-enum MoveError {
+enum AdvanceError {
     #[error("read the state")]
     State(#[from] StateError),
     #[error(transparent)]
@@ -35,7 +35,7 @@ enum MoveError {
 
 /// Returns when the log is beyond every index of the lost majority. If that fails, it returns as well, and the next start tries
 /// again.
-pub(super) async fn leave_lost_indexes(consensus: &Consensus, data_dir: &Path, stop: &CancellationToken) {
+pub(super) async fn skip_lost_indexes(consensus: &Consensus, data_dir: &Path, stop: &CancellationToken) {
     if consensus.identity().epoch == 0 {
         return;
     }
@@ -44,9 +44,9 @@ pub(super) async fn leave_lost_indexes(consensus: &Consensus, data_dir: &Path, s
         // The members are known as soon as the log is read. If there are others, the log was moved forward before they joined.
         match consensus.status().members.len() {
             0 => {}
-            1 => match move_on(consensus, data_dir).await {
+            1 => match advance_log(consensus, data_dir).await {
                 Ok(()) => return,
-                Err(error) if failing.get_or_insert_with(Instant::now).elapsed() > PATIENCE => {
+                Err(error) if failing.get_or_insert_with(Instant::now).elapsed() > LEAP_TIMEOUT => {
                     let advice = "the log continues with indexes that clients may already have received; solve the \
                                   problem, and restart the node";
                     return tracing::error!(error = chain(&error), "{advice}");
@@ -55,11 +55,11 @@ pub(super) async fn leave_lost_indexes(consensus: &Consensus, data_dir: &Path, s
             },
             _others => return,
         }
-        stop.run_until_cancelled(tokio::time::sleep(PAUSE)).await;
+        stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
     }
 }
 
-async fn move_on(consensus: &Consensus, data_dir: &Path) -> Result<(), MoveError> {
+async fn advance_log(consensus: &Consensus, data_dir: &Path) -> Result<(), AdvanceError> {
     let epoch = consensus.identity().epoch.to_le_bytes();
     let (applied, before) = {
         let permit = consensus.permit(Consistency::Leader).await?;
@@ -70,7 +70,7 @@ async fn move_on(consensus: &Consensus, data_dir: &Path) -> Result<(), MoveError
         }
         (view.applied()?.get(), record.map_or(0, |(_, index)| index.get()))
     };
-    continue_beyond(consensus, Index::new(applied + 1), leap(applied)).await?;
+    continue_beyond(consensus, Index::new(applied + 1), leap_index(applied)).await?;
     keep_for_lost_members(consensus).await?;
     match TakeOver::load(data_dir) {
         Ok(Some(take_over)) if take_over.epoch == consensus.identity().epoch => record(consensus, &take_over).await?,
@@ -85,7 +85,7 @@ async fn move_on(consensus: &Consensus, data_dir: &Path) -> Result<(), MoveError
 }
 
 /// Writes the record of the recovery, and its row in the audit.
-async fn record(consensus: &Consensus, take_over: &TakeOver) -> Result<(), MoveError> {
+async fn record(consensus: &Consensus, take_over: &TakeOver) -> Result<(), AdvanceError> {
     let earlier = consensus.state().view().and_then(|view| TakeOver::read(&view))?;
     take_over.write(consensus, earlier.map_or(0, |(_, index)| index)).await?;
     let TakeOver { epoch, time_ms, fork, former } = take_over;

@@ -8,8 +8,8 @@
 
 use super::{NodeError, TokenFileError};
 use crate::clock::Clock;
-use crate::cluster::entry_requests::{EnterError, Entered, EntryKind, EntryRequests};
-use crate::cluster::identity::{Authority, AuthorityError, IdentityFiles};
+use crate::cluster::entry_requests::{EnterError, EntryKind, EntryOutcome, EntryRequests};
+use crate::cluster::identity::{ClusterCa, ClusterCaError, IdentityFiles};
 use crate::cluster::token::{self, NoRandomness, Purpose, Token, is_contact};
 use crate::durable::{self, DurableError};
 use crate::peer::DiskStates;
@@ -26,51 +26,51 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 
 /// The file with the token in the data directory. It exists until the node is a member again.
-const TOKEN: &str = "rejoin-token";
+const TOKEN_FILE: &str = "rejoin-token";
 /// The directory with the key that the cluster has admitted before the data was set aside. It is removed with the token.
-const ADMISSION: &str = "rejoin-admission";
+const ADMISSION_DIR: &str = "rejoin-admission";
 /// The token is normally used within seconds, but the host may be switched off in between.
-const TOKEN_LIFE: Duration = Duration::from_secs(7 * 24 * 3_600);
+const TOKEN_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// Maximum number of members that the token lists.
-const CONTACTS: usize = 5;
+const CONTACTS_MAX: usize = 5;
 /// Pause between two attempts to reach a leader.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The name of the event in the audit.
 pub(super) const EVENT: &str = "member.rejoin";
 
 /// The reason why the node cannot leave yet.
 #[derive(Debug, thiserror::Error)]
-enum NotYet {
+enum PrepareError {
     #[error("cannot reach a leader with a majority")]
     NoLeader,
     #[error("read the identity of the cluster")]
-    Authority(#[from] AuthorityError),
+    Ca(#[from] ClusterCaError),
     #[error("this node does not know its cluster's CA")]
-    NoAuthority,
+    NoCa,
     #[error(transparent)]
     Randomness(#[from] NoRandomness),
     #[error("create a join token for this node")]
     NoToken(#[source] NotApplied),
     #[error("write the token")]
-    Keep(#[from] DurableError),
+    Store(#[from] DurableError),
 }
 
 /// The parts that a node needs to join again.
 pub(super) struct Rejoin {
     pub(super) consensus: Consensus,
     /// `None`: certificates come from files.
-    pub(super) authority: Option<Authority>,
+    pub(super) ca: Option<ClusterCa>,
     pub(super) data_dir: PathBuf,
     pub(super) clock: Clock,
     /// Requests to join another cluster. The API makes them only if this node is alone in a cluster without data.
-    pub(super) wishes: Mutex<EntryRequests>,
+    pub(super) requests: Mutex<EntryRequests>,
 }
 
 impl Rejoin {
     /// Waits until the disk of this node is found to have been reset and the cluster has prepared for its return. Returns the
     /// reason for the restart.
     pub(super) async fn until_due(&self) -> String {
-        forget_token(&self.data_dir);
+        remove_token(&self.data_dir);
         let how = self.consensus.until_disk_rollback().await;
         if let Err(error) = storage::mark_disk_rollback(&self.data_dir, &how) {
             tracing::error!(
@@ -78,90 +78,90 @@ impl Rejoin {
                 "this node could not record that its disk was reset to an older state"
             );
         }
-        let mut told = None;
+        let mut reported = None;
         loop {
             let Err(error) = self.prepare(&how).await else { return how };
             let why = chain(&error);
-            if told.as_ref() != Some(&why) {
+            if reported.as_ref() != Some(&why) {
                 tracing::warn!(%why, "this node cannot join the cluster again yet; it retries");
-                told = Some(why);
+                reported = Some(why);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     /// Waits until an operator lets this node join another cluster. Returns the reason for the restart.
     pub(super) async fn until_requested(&self) -> String {
-        let mut wishes = self.wishes.lock().await;
+        let mut wishes = self.requests.lock().await;
         loop {
-            let mut asked = wishes.next().await;
-            let EntryKind::Join { token, via } = &mut asked.wish else {
-                asked.answer(Err(EnterError::Busy { doing: "serving as a member".to_owned() }));
+            let mut requested = wishes.next().await;
+            let EntryKind::Join { token, via } = &mut requested.kind else {
+                requested.reply(Err(EnterError::Busy { activity: "serving as a member".to_owned() }));
                 continue;
             };
             let token = Token::clone(token).with_contacts(std::mem::take(via));
             let why = "it joins another cluster";
-            match keep_token(&self.data_dir, &token).and_then(|()| storage::set_aside_later(&self.data_dir, why)) {
+            match store_token(&self.data_dir, &token).and_then(|()| storage::set_aside_later(&self.data_dir, why)) {
                 Ok(()) => {
                     let identity = self.consensus.identity();
-                    asked.answer(Ok(Entered { cluster_id: identity.cluster_id, node_id: identity.node_id }));
+                    requested.reply(Ok(EntryOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id }));
                     return why.to_owned();
                 }
-                Err(error) => asked.answer(Err(EnterError::Failed { why: chain(&error) })),
+                Err(error) => requested.reply(Err(EnterError::Failed { why: chain(&error) })),
             }
         }
     }
 
-    async fn prepare(&self, how: &str) -> Result<(), NotYet> {
+    async fn prepare(&self, how: &str) -> Result<(), PrepareError> {
         let identity = self.consensus.identity();
         let (name, now_ms) = (identity.name.as_str(), self.clock.wall().as_millis());
         let what = format!("node {}: its disk was reset to an older state", identity.node_id);
         let row = AuditEvent { time_ms: now_ms, event: EVENT, who: name, from: "", what: &what, outcome: "ok" };
         let written = self.consensus.propose_to_any(&vec![row]).await;
-        let (leader, _) = written.ok_or(NotYet::NoLeader)?;
-        if let Some(authority) = &self.authority {
-            let token = self.token(authority, &leader, now_ms).await?;
-            keep_token(&self.data_dir, &token)?;
+        let (leader, _) = written.ok_or(PrepareError::NoLeader)?;
+        if let Some(ca) = &self.ca {
+            let token = self.token(ca, &leader, now_ms).await?;
+            store_token(&self.data_dir, &token)?;
         }
         storage::set_aside_later(&self.data_dir, how)?;
         Ok(())
     }
 
     /// Creates a token that only one node can use: this one.
-    async fn token(&self, authority: &Authority, leader: &Peer, now_ms: u64) -> Result<Token, NotYet> {
-        let pin = authority.pin()?.ok_or(NotYet::NoAuthority)?;
+    async fn token(&self, ca: &ClusterCa, leader: &Peer, now_ms: u64) -> Result<Token, PrepareError> {
+        let pin = ca.pin()?.ok_or(PrepareError::NoCa)?;
         let identity = self.consensus.identity();
         let members = self.consensus.status().members.into_iter().map(|member| member.peer);
         let others = members.filter(|peer| peer.id != identity.node_id).map(|peer| peer.info.rpc);
         let token = token::generate(Purpose::Join { pin }, contacts(&leader.info.rpc, others), &SystemRandom::new())?;
-        let create = creation(&token, &identity.name, self.consensus.membership().stays_learner(), now_ms);
-        let (_, created) = self.consensus.propose_to_any(&create).await.ok_or(NotYet::NoLeader)?;
-        created.map(|()| token).map_err(NotYet::NoToken)
+        let create = token_command(&token, &identity.name, self.consensus.membership().stays_learner(), now_ms);
+        let (_, created) = self.consensus.propose_to_any(&create).await.ok_or(PrepareError::NoLeader)?;
+        created.map(|()| token).map_err(PrepareError::NoToken)
     }
 }
 
 /// Returns the addresses for the token. The leader is the first, because it decides about joins.
 pub(super) fn contacts(leader: &str, others: impl Iterator<Item = String>) -> Vec<String> {
     let all = std::iter::once(leader.to_owned()).chain(others.filter(|rpc| rpc != leader));
-    all.filter(|rpc| is_contact(rpc)).take(CONTACTS).collect()
+    all.filter(|rpc| is_contact(rpc)).take(CONTACTS_MAX).collect()
 }
 
 /// Returns the command that makes the token valid for one join of the node with this name.
-pub(super) fn creation<'a>(token: &Token, name: &'a str, stays_learner: bool, now_ms: u64) -> CreateJoinToken<'a> {
+pub(super) fn token_command<'a>(token: &Token, name: &'a str, stays_learner: bool, now_ms: u64) -> CreateJoinToken<'a> {
     CreateJoinToken {
         id: token.id().bytes(),
         key: token::public_key(token),
         role: if stays_learner { JoinRole::Learner } else { JoinRole::Voter },
         uses_max: 1,
         created_ms: now_ms,
-        expires_ms: now_ms.saturating_add(millis(TOKEN_LIFE)),
+        expires_ms: now_ms.saturating_add(millis(TOKEN_LIFETIME)),
         by: name,
         from: "",
     }
 }
 
 /// Reads the mark of an earlier process. With it, the node neither votes nor answers until it has joined again.
-pub(super) fn recall(data_dir: &Path, disks: &DiskStates) -> Result<(), NodeError> {
+pub(super) fn restore_fence(data_dir: &Path, disks: &DiskStates) -> Result<(), NodeError> {
     let noted = storage::disk_rollback(data_dir)
         .map_err(|source| NodeError::Marker { data_dir: data_dir.to_owned(), source })?;
     noted.into_iter().for_each(|how| disks.record_own_rollback(how));
@@ -178,7 +178,7 @@ pub(super) fn set_aside_if_due(wanted: &StorageConfig) -> Result<(), NodeError> 
         tracing::warn!(message_id, %why, %moved_to, "the outdated data was moved aside; this node joins the cluster \
                                                      again, under another id");
     }
-    if wanted.data_dir.join(TOKEN).exists() {
+    if wanted.data_dir.join(TOKEN_FILE).exists() {
         // The cluster counts the use of a token once for each key, and returns the same membership.
         let admitted = IdentityFiles::in_data_dir(&admission_dir(&wanted.data_dir));
         let copied = IdentityFiles::in_data_dir(&wanted.data_dir).copy_joining_key(&admitted);
@@ -189,12 +189,12 @@ pub(super) fn set_aside_if_due(wanted: &StorageConfig) -> Result<(), NodeError> 
 
 /// Returns the directory in which a stopped node keeps its key while it asks for admission.
 pub(super) fn admission_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join(ADMISSION)
+    data_dir.join(ADMISSION_DIR)
 }
 
 /// Returns the token with which this node joins again, if there is one.
 pub(super) fn token(data_dir: &Path) -> Result<Option<Arc<Token>>, NodeError> {
-    let path = data_dir.join(TOKEN);
+    let path = data_dir.join(TOKEN_FILE);
     let failed = |source: TokenFileError| NodeError::Token { path: path.clone(), source };
     match std::fs::read_to_string(&path) {
         Ok(text) => Token::parse(&text).map(|token| Some(Arc::new(token))).map_err(|error| failed(error.into())),
@@ -205,21 +205,21 @@ pub(super) fn token(data_dir: &Path) -> Result<Option<Arc<Token>>, NodeError> {
 }
 
 /// Stores the token with which this host joins at its next start.
-pub(super) fn keep_token(data_dir: &Path, token: &Token) -> Result<(), DurableError> {
-    durable::write(&data_dir.join(TOKEN), token.render().as_bytes())
+pub(super) fn store_token(data_dir: &Path, token: &Token) -> Result<(), DurableError> {
+    durable::write(&data_dir.join(TOKEN_FILE), token.render().as_bytes())
 }
 
 /// Removes the token after the node has joined.
-pub(super) fn forget_token(data_dir: &Path) {
+pub(super) fn remove_token(data_dir: &Path) {
     let admission = admission_dir(data_dir);
     // Without the token, the key belongs to an interrupted command, which needs it when it is repeated.
-    if data_dir.join(TOKEN).exists()
+    if data_dir.join(TOKEN_FILE).exists()
         && admission.exists()
         && let Err(error) = std::fs::remove_dir_all(&admission)
     {
         tracing::warn!(%error, path = %admission.display(), "a copy of the key of this node was not removed");
     }
-    if let Err(error) = durable::remove(&data_dir.join(TOKEN)) {
+    if let Err(error) = durable::remove(&data_dir.join(TOKEN_FILE)) {
         tracing::warn!(
             error = chain(&error),
             "the token with which this node joined again was not removed; it is no longer valid"

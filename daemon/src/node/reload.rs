@@ -6,10 +6,10 @@
 
 use crate::checks::HostChecks;
 use crate::cluster::identity::CertificateFiles;
-use crate::config::{Again, ConfigError, Loaded};
+use crate::config::{ConfigError, LoadedConfig, ReloadPlan};
 use crate::http::{DefaultTokenError, Host};
 use crate::metrics::{ReloadMetrics, ReloadedPart};
-use crate::shutdown::{Hangups, ReloadRequests};
+use crate::shutdown::{ReloadRequests, ReloadSignals};
 use crate::systemd::Supervisor;
 use crate::telemetry::{self, FilterError, chain};
 use crate::tls::TlsError;
@@ -59,10 +59,10 @@ impl ReloadHandle {
 
 /// Reloads the configuration, and holds the parts that a reload changes.
 pub(super) struct Reloader {
-    loaded: Loaded,
+    loaded: LoadedConfig,
     host: Host,
     /// The certificate files, if the operator provides certificates.
-    brought: Option<CertificateFiles>,
+    cert_files: Option<CertificateFiles>,
     metrics: ReloadMetrics,
     supervisor: Supervisor,
     /// Set when the node is a member.
@@ -71,36 +71,36 @@ pub(super) struct Reloader {
 
 impl Reloader {
     pub(super) fn new(
-        loaded: Loaded,
+        loaded: LoadedConfig,
         host: &Host,
-        brought: Option<CertificateFiles>,
+        cert_files: Option<CertificateFiles>,
         metrics: ReloadMetrics,
         supervisor: Supervisor,
     ) -> Reloader {
-        Reloader { loaded, host: host.clone(), brought, metrics, supervisor, agent: Arc::default() }
+        Reloader { loaded, host: host.clone(), cert_files, metrics, supervisor, agent: Arc::default() }
     }
 
     /// Returns a handle for the agent, which is created later.
-    pub(super) fn handle(&self, hangups: &Hangups) -> ReloadHandle {
+    pub(super) fn handle(&self, hangups: &ReloadSignals) -> ReloadHandle {
         ReloadHandle { requests: hangups.requests(), agent: Arc::clone(&self.agent) }
     }
 
     /// Reloads at each SIGHUP or request until `stop`.
-    pub(super) async fn run(mut self, mut hangups: Hangups, stop: CancellationToken) {
+    pub(super) async fn run(mut self, mut hangups: ReloadSignals, stop: CancellationToken) {
         while let Some(request) = stop.run_until_cancelled(hangups.next()).await {
             // Reading files blocks, so it must not happen on a thread that serves peers.
             let reload = tokio::task::spawn_blocking(move || {
                 self.supervisor.reloading();
                 let reloaded = self.reload();
-                self.tell(&reloaded);
+                self.report(&reloaded);
                 let mistakes = self.agent.get().map(HostChecks::reload).unwrap_or_default();
                 // The service manager is notified even if the reload was refused.
                 self.supervisor.reloaded();
-                if let Some(answer) = request {
+                if let Some(response) = request {
                     let lines = reloaded.err().map(|error| chain(&error)).into_iter();
                     let lines: Vec<String> = lines.chain(mistakes.iter().map(ToString::to_string)).collect();
                     // A client that gave up needs no response.
-                    drop(answer.send(if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }));
+                    drop(response.send(if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }));
                 }
                 self
             });
@@ -111,22 +111,22 @@ impl Reloader {
 
     /// Reads everything again, and applies the settings that may change.
     pub(super) fn reload(&mut self) -> Result<Reloaded, ReloadError> {
-        let Again { loaded, changed, pending } = self.loaded.again().map_err(ReloadError::Config)?;
+        let ReloadPlan { loaded, changed, pending } = self.loaded.reread().map_err(ReloadError::Config)?;
         let config = loaded.config();
-        let files = self.brought.as_ref().zip(config.tls.files.as_ref());
-        let fresh = files.map(|(brought, files)| Ok((brought, brought.read(files)?))).transpose();
+        let files = self.cert_files.as_ref().zip(config.tls.files.as_ref());
+        let fresh = files.map(|(cert_files, files)| Ok((cert_files, cert_files.read(files)?))).transpose();
         let fresh = fresh.map_err(ReloadError::Certificates)?;
         let default_token = config.http.default_token().map_err(ReloadError::DefaultToken)?;
         // Everything has been read and is valid. The log filter comes first, because it is the only step that can fail.
         telemetry::filter(&config.log.filter).map_err(ReloadError::Log)?;
-        let certificates = fresh.is_some_and(|(brought, (fresh, read))| brought.take(fresh, read));
+        let certificates = fresh.is_some_and(|(cert_files, (fresh, read))| cert_files.install(fresh, read));
         self.host.default_token.store(default_token.map(Arc::new));
         self.host.limits.set(config.http.limits.clone());
         self.loaded = loaded;
         Ok(Reloaded { changed, pending, certificates })
     }
     /// Reports the result to the log and the metrics.
-    fn tell(&self, reloaded: &Result<Reloaded, ReloadError>) {
+    fn report(&self, reloaded: &Result<Reloaded, ReloadError>) {
         self.metrics.reloaded(ReloadedPart::Configuration, reloaded.is_ok());
         match reloaded {
             Ok(Reloaded { changed, pending, certificates }) => {

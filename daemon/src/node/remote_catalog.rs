@@ -3,7 +3,7 @@
 //! One request for the rows is always open, on which this host and a server show each other that they are alive. The server answers it after a
 //! change. During an outage the last rows stay in use, so that health checks continue.
 
-use crate::checks::{Catalog, CatalogError, Changes, Part, Written, rows_hash};
+use crate::checks::{Catalog, CatalogError, Changes, RowSelection, WriteOutcome, rows_hash};
 use crate::clock::Clock;
 use crate::cluster::agent_entry::AgentIdentity;
 use crate::cluster::datacenter::Datacenter;
@@ -35,16 +35,16 @@ const SERVERS: &str = "x-konsul-servers";
 const REVOKED: &str = "x-konsul-revoked";
 /// Marks a response that only has the rows that have changed.
 const SINCE: &str = "x-konsul-since";
-const DNS_RIGHTS: &str = "x-konsul-dns-rights";
+const DNS_PERMISSIONS: &str = "x-konsul-dns-rights";
 const CONTACTS: &str = "x-konsul-contacts";
 const DATACENTER: &str = "x-konsul-datacenter";
 const EXISTED: &str = "x-konsul-existed";
 /// Pause before the next request after a failure. It doubles with each failure. It stays short, because a host that returns after an outage
 /// is critical until a server hears it.
-const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Silence of all servers that is logged. Changing the server usually takes less time, and is no event.
-const OUTAGE_MIN: Duration = Duration::from_secs(10);
+const OUTAGE_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// The rows of this host, as a server has sent them last.
 pub struct RemoteCatalog {
@@ -56,7 +56,7 @@ pub struct RemoteCatalog {
     clock: Clock,
     upstream: Upstream,
     /// How long a request waits for a server.
-    hold: Duration,
+    server_wait: Duration,
     rows: watch::Sender<OwnRows>,
     /// Identifies what this host knows of the cluster.
     contacts: AtomicU64,
@@ -109,15 +109,15 @@ enum RowsError {
 struct OtherHost;
 
 impl RemoteCatalog {
-    /// Creates the catalog of this host. `hold`: how long a request waits for a server.
-    pub fn new(host: &str, clock: Clock, upstream: Upstream, hold: Duration) -> RemoteCatalog {
+    /// Creates the catalog of this host. `server_wait`: how long a request waits for a server.
+    pub fn new(host: &str, clock: Clock, upstream: Upstream, server_wait: Duration) -> RemoteCatalog {
         let rows = watch::Sender::new(OwnRows::default());
         RemoteCatalog {
             host: host.to_owned(),
             process: rand::random(),
             clock,
             upstream,
-            hold,
+            server_wait,
             rows,
             contacts: AtomicU64::default(),
         }
@@ -126,7 +126,7 @@ impl RemoteCatalog {
     /// Allows writes at once if this host is new, so that no copy of it can exist.
     pub(super) fn of_new_host(self, is_new: bool) -> RemoteCatalog {
         if is_new {
-            self.upstream.no_copy().set(()).expect("nothing was written yet");
+            self.upstream.confirmed_original().set(()).expect("nothing was written yet");
         }
         self
     }
@@ -134,16 +134,16 @@ impl RemoteCatalog {
     /// Keeps the rows current until the cluster refuses this host. Stores the servers and the datacenter when they change. Returns whether this
     /// host is a copy of another one; otherwise it was removed.
     pub async fn follow(&self, mut identity: AgentIdentity, data_dir: &Path, datacenter: &Datacenter) -> bool {
-        let (mut pause, mut is_reported) = (PAUSE_MIN, false);
+        let (mut pause, mut is_reported) = (RETRY_DELAY_MIN, false);
         loop {
             let error = match self.poll().await {
                 Ok(headers) => {
                     if headers.get(KNOWN_LEADER).is_some_and(|known| known == "false") {
-                        self.upstream.answered();
+                        self.upstream.record_contact();
                     } else {
                         self.upstream.confirm();
                     }
-                    let has_other_servers = self.learn(&headers, &mut identity);
+                    let has_other_servers = self.update_identity(&headers, &mut identity);
                     let has_other_name = learn_datacenter(&headers, &mut identity, datacenter);
                     if (has_other_servers || has_other_name)
                         && let Err(error) = identity.store(data_dir)
@@ -156,7 +156,7 @@ impl RemoteCatalog {
                     if std::mem::take(&mut is_reported) {
                         tracing::info!("a server answers this host again");
                     }
-                    pause = PAUSE_MIN;
+                    pause = RETRY_DELAY_MIN;
                     continue;
                 }
                 Err(PollError::Removed) => return false,
@@ -166,34 +166,34 @@ impl RemoteCatalog {
             if let PollError::Rows(_) = error {
                 self.upstream.leave_server();
             }
-            let is_outage = self.upstream.silence().is_none_or(|silence| silence >= OUTAGE_MIN);
+            let is_outage = self.upstream.silence().is_none_or(|silence| silence >= OUTAGE_THRESHOLD);
             if is_outage && !is_reported {
                 let error = chain(&error);
                 tracing::warn!(error, "no server answers this host; it continues with the last known state");
                 is_reported = true;
             }
             sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = (pause * 2).min(RETRY_DELAY_MAX);
         }
     }
 
     /// Waits for a change of the rows, and returns the headers of the response.
     async fn poll(&self) -> Result<HeaderMap, PollError> {
         let known = self.rows.borrow().clone();
-        let answer = self.upstream.ask_for_change(self.rows_request(&known)?).await.ok_or(PollError::Silent)??;
-        match answer.status() {
+        let response = self.upstream.long_poll(self.rows_request(&known)?).await.ok_or(PollError::Silent)??;
+        match response.status() {
             StatusCode::OK => {
                 let written = known.written;
-                let rows = OwnRows { written, ..self.complete(&known, &answer).await? };
+                let rows = OwnRows { written, ..self.complete(&known, &response).await? };
                 // After a write in the meantime, these rows may be older than those that the response to the write had.
                 adopt(&self.rows, rows, |known| known == written);
             }
             StatusCode::NO_CONTENT => {}
             StatusCode::GONE => return Err(PollError::Removed),
             StatusCode::CONFLICT => return Err(PollError::IsCopy),
-            status => return Err(PollError::Refused { status, text: text(&answer) }),
+            status => return Err(PollError::Refused { status, text: text(&response) }),
         }
-        Ok(answer.into_parts().0.headers)
+        Ok(response.into_parts().0.headers)
     }
 
     /// Returns the request for the rows. A server answers as soon as they differ from the known ones.
@@ -205,21 +205,21 @@ impl RemoteCatalog {
     }
 
     /// Returns the rows in a response, which may only contain what has changed since the known ones. If rows were removed, asks for all.
-    async fn complete(&self, known: &OwnRows, answer: &Response<Bytes>) -> Result<OwnRows, PollError> {
-        match received(answer, &known.rows) {
+    async fn complete(&self, known: &OwnRows, response: &Response<Bytes>) -> Result<OwnRows, PollError> {
+        match decode_rows(response, &known.rows) {
             Err(RowsError::Incomplete) => {
-                let answer = self.upstream.ask(self.rows_request(&OwnRows::default())?).await?;
-                if answer.status() != StatusCode::OK {
-                    return Err(PollError::Refused { status: answer.status(), text: text(&answer) });
+                let response = self.upstream.call(self.rows_request(&OwnRows::default())?).await?;
+                if response.status() != StatusCode::OK {
+                    return Err(PollError::Refused { status: response.status(), text: text(&response) });
                 }
-                Ok(received(&answer, &known.rows)?)
+                Ok(decode_rows(&response, &known.rows)?)
             }
             received => Ok(received?),
         }
     }
 
     /// Returns whether the identity has changed.
-    fn learn(&self, headers: &HeaderMap, identity: &mut AgentIdentity) -> bool {
+    fn update_identity(&self, headers: &HeaderMap, identity: &mut AgentIdentity) -> bool {
         let header = |name: &'static str| headers.get(name).and_then(|value| value.to_str().ok());
         if let Some(revoked) = header(REVOKED).and_then(|index| index.parse().ok()) {
             let revoked = Index::new(revoked);
@@ -231,11 +231,11 @@ impl RemoteCatalog {
         }
         let contacts = header(CONTACTS).and_then(|number| number.parse().ok());
         self.contacts.store(contacts.unwrap_or_default(), Ordering::Relaxed);
-        self.upstream.learn_dns_rights(header(DNS_RIGHTS).and_then(|rights| rights.parse().ok()));
+        self.upstream.set_dns_acl_version(header(DNS_PERMISSIONS).and_then(|permissions| permissions.parse().ok()));
         let Some(pin) = header(PIN).and_then(|pin| from_hex(pin.as_bytes())) else { return false };
         let servers: Vec<String> =
             header(SERVERS).into_iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
-        if servers.is_empty() || !self.upstream.learn(pin, servers.clone()) {
+        if servers.is_empty() || !self.upstream.set_servers(pin, servers.clone()) {
             return false;
         }
         (identity.pin, identity.servers) = (pin, servers);
@@ -243,7 +243,7 @@ impl RemoteCatalog {
     }
 
     /// Waits until a server has sent the rows of this host.
-    pub(super) async fn received(&self) {
+    pub(super) async fn wait_for_rows(&self) {
         let mut rows = self.rows.subscribe();
         // The sender exists as long as this catalog.
         drop(rows.wait_for(|known| known.hash.is_some()).await);
@@ -258,8 +258,8 @@ impl RemoteCatalog {
         if !name.eq_ignore_ascii_case(&self.host) {
             return Err(CatalogError::Failed(OtherHost.into()));
         }
-        if timeout(self.hold, self.received()).await.is_err() {
-            return Err(no_leader(self.hold));
+        if timeout(self.server_wait, self.wait_for_rows()).await.is_err() {
+            return Err(no_leader(self.server_wait));
         }
         read(&self.rows.borrow().rows).map_err(|error| CatalogError::Failed(error.into()))
     }
@@ -270,29 +270,29 @@ impl RemoteCatalog {
     }
 
     /// Sends a request to a server, and returns its response if that is a success.
-    async fn ask(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Response<Bytes>, CatalogError> {
+    async fn call(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Response<Bytes>, CatalogError> {
         let began = Instant::now();
         let request =
             upstream::request(method, path, body).map_err(|too_long| CatalogError::Failed(too_long.into()))?;
-        let answer = self.upstream.holding(self.hold).ask(request).await.map_err(|error| match error {
+        let response = self.upstream.with_wait(self.server_wait).call(request).await.map_err(|error| match error {
             UpstreamError::NoServer { .. } | UpstreamError::Full { .. } => no_leader(began.elapsed()),
             UpstreamError::Lost => outcome_unknown(began.elapsed()),
         })?;
-        if answer.status() == StatusCode::OK { Ok(answer) } else { Err(refused(&answer, began.elapsed())) }
+        if response.status() == StatusCode::OK { Ok(response) } else { Err(refused(&response, began.elapsed())) }
     }
 
     /// Waits until a server confirms that this host is no copy of another one.
-    async fn confirm(&self) -> Result<(), CatalogError> {
+    async fn confirm_no_copy(&self) -> Result<(), CatalogError> {
         let path = format!("/v1/internal/agent/first?{}", self.process());
-        self.ask(Method::POST, &path, Vec::new()).await.map(drop)
+        self.call(Method::POST, &path, Vec::new()).await.map(drop)
     }
 
     /// Writes the row of this host with an address that need not be that of its connection. The new row arrives like a change of the leader.
     pub(super) async fn write_chosen_address(&self, write: &CatalogWrite<'_>) -> Result<(), CatalogError> {
-        self.upstream.no_copy().get_or_try_init(|| self.confirm()).await?;
+        self.upstream.confirmed_original().get_or_try_init(|| self.confirm_no_copy()).await?;
         let mut command = Vec::new();
         write.encode(&mut command);
-        self.ask(Method::PUT, "/v1/internal/agent/write?chosen", command).await.map(drop)
+        self.call(Method::PUT, "/v1/internal/agent/write?chosen", command).await.map(drop)
     }
 
     fn has_catalog_address(&self) -> bool {
@@ -312,8 +312,8 @@ fn is_reached_at(address: &str, own: &[(String, IpAddr)]) -> bool {
 
 /// Adopts the name of the datacenter that a server uses. Returns whether the identity has changed.
 fn learn_datacenter(headers: &HeaderMap, identity: &mut AgentIdentity, datacenter: &Datacenter) -> bool {
-    let told = headers.get(DATACENTER).and_then(|name| name.to_str().ok());
-    let Some(name) = told.filter(|name| identity.datacenter.as_deref() != Some(name)) else { return false };
+    let reported = headers.get(DATACENTER).and_then(|name| name.to_str().ok());
+    let Some(name) = reported.filter(|name| identity.datacenter.as_deref() != Some(name)) else { return false };
     datacenter.learn(name);
     identity.datacenter = Some(name.to_owned());
     true
@@ -328,18 +328,22 @@ impl Catalog for RemoteCatalog {
         Box::pin(self.read(name, |rows| Ok(rows.clone())))
     }
 
-    fn part<'c>(&'c self, name: &'c str, part: &'c Part) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
+    fn selected_rows<'c>(
+        &'c self,
+        name: &'c str,
+        part: &'c RowSelection,
+    ) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
         Box::pin(self.read(name, |rows| part.read_from(rows)))
     }
 
-    fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<Written, CatalogError>> {
+    fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<WriteOutcome, CatalogError>> {
         Box::pin(async move {
             // A copy would change the services of the first host before the servers notice it. But the checks of a host that clients
             // reach at the address in the catalog are the ones that count, and after a power cut their results are urgent.
-            let no_copy = self.upstream.no_copy();
+            let no_copy = self.upstream.confirmed_original();
             let is_urgent = || matches!(write, CatalogWrite::Report(_)) && self.has_catalog_address();
             if !no_copy.initialized() && !is_urgent() {
-                no_copy.get_or_try_init(|| self.confirm()).await?;
+                no_copy.get_or_try_init(|| self.confirm_no_copy()).await?;
             }
             let mut command = Vec::new();
             write.encode(&mut command);
@@ -352,14 +356,14 @@ impl Catalog for RemoteCatalog {
                 }
             };
             let began = Instant::now();
-            let answer = self.ask(Method::PUT, &format!("/v1/internal/agent/write{since}"), command).await?;
-            let index = index(&answer).map_err(|error| CatalogError::Failed(error.into()))?;
+            let response = self.call(Method::PUT, &format!("/v1/internal/agent/write{since}"), command).await?;
+            let index = index(&response).map_err(|error| CatalogError::Failed(error.into()))?;
             // The change was made, but this host cannot show it yet.
-            let rows = self.complete(&known, &answer).await.map_err(|_error| outcome_unknown(began.elapsed()))?;
+            let rows = self.complete(&known, &response).await.map_err(|_error| outcome_unknown(began.elapsed()))?;
             let rows = OwnRows { written: index, ..rows };
             adopt(&self.rows, rows, |known| known < index);
-            let was_there = answer.headers().get(EXISTED).is_some_and(|value| value == "true");
-            Ok(Written { was_there, index })
+            let existed = response.headers().get(EXISTED).is_some_and(|value| value == "true");
+            Ok(WriteOutcome { existed, index })
         })
     }
 
@@ -367,7 +371,7 @@ impl Catalog for RemoteCatalog {
         self.subscribe()
     }
 
-    fn changes_of(&self, _own: &str, _service: Option<&str>) -> Box<dyn Changes> {
+    fn health_changes(&self, _own: &str, _service: Option<&str>) -> Box<dyn Changes> {
         self.subscribe()
     }
 }
@@ -409,11 +413,11 @@ fn adopt(rows: &watch::Sender<OwnRows>, new: OwnRows, is_newer: impl FnOnce(Inde
 }
 
 /// Returns the rows in a response. `known`: the rows of this host when it sent the request.
-fn received(answer: &Response<Bytes>, known: &HostRows) -> Result<OwnRows, RowsError> {
-    let hash = answer.headers().get(HASH).and_then(|value| from_hex(value.as_bytes()));
+fn decode_rows(response: &Response<Bytes>, known: &HostRows) -> Result<OwnRows, RowsError> {
+    let hash = response.headers().get(HASH).and_then(|value| from_hex(value.as_bytes()));
     let hash = hash.ok_or(RowsError::Header { name: HASH })?;
-    let mut rows = HostRows::decode(answer.body())?;
-    if answer.headers().contains_key(SINCE) {
+    let mut rows = HostRows::decode(response.body())?;
+    if response.headers().contains_key(SINCE) {
         rows = known.with_changed(rows)?;
         if rows_hash(&rows.encode()) != hash {
             return Err(RowsError::Incomplete);
@@ -423,24 +427,24 @@ fn received(answer: &Response<Bytes>, known: &HostRows) -> Result<OwnRows, RowsE
 }
 
 /// Returns the index of a write.
-fn index(answer: &Response<Bytes>) -> Result<Index, RowsError> {
-    let index = answer.headers().get(INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
+fn index(response: &Response<Bytes>) -> Result<Index, RowsError> {
+    let index = response.headers().get(INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
     index.map(Index::new).ok_or(RowsError::Header { name: INDEX })
 }
 
-fn text(answer: &Response<Bytes>) -> String {
-    String::from_utf8_lossy(answer.body()).into_owned()
+fn text(response: &Response<Bytes>) -> String {
+    String::from_utf8_lossy(response.body()).into_owned()
 }
 
 /// Returns the error of a write that a server has refused.
-fn refused(answer: &Response<Bytes>, waited: Duration) -> CatalogError {
-    match (answer.status(), text(answer)) {
+fn refused(response: &Response<Bytes>, waited: Duration) -> CatalogError {
+    match (response.status(), text(response)) {
         (StatusCode::GATEWAY_TIMEOUT, _) => outcome_unknown(waited),
         (StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS, _) => no_leader(waited),
-        _ if lacks_leader(answer) => no_leader(waited),
+        _ if lacks_leader(response) => no_leader(waited),
         (StatusCode::FORBIDDEN, text) => {
             let missing =
-                answer.headers().get(MISSING_PERMISSION).and_then(|right| right.to_str().ok()).map(str::to_owned);
+                response.headers().get(MISSING_PERMISSION).and_then(|right| right.to_str().ok()).map(str::to_owned);
             CatalogError::Denied { text, missing }
         }
         (_, text) => CatalogError::Refused(NotApplied::Refused(text)),
@@ -460,10 +464,10 @@ mod tests {
     use super::*;
     use hyper::header::HeaderValue;
 
-    fn answer(status: StatusCode, body: &'static str) -> Response<Bytes> {
-        let mut answer = Response::new(Bytes::from_static(body.as_bytes()));
-        *answer.status_mut() = status;
-        answer
+    fn response(status: StatusCode, body: &'static str) -> Response<Bytes> {
+        let mut reply = Response::new(Bytes::from_static(body.as_bytes()));
+        *reply.status_mut() = status;
+        reply
     }
 
     #[test]
@@ -475,7 +479,7 @@ mod tests {
     #[test]
     fn only_a_refusal_of_the_cluster_is_final() {
         let is_final =
-            |status, body| !matches!(refused(&answer(status, body), Duration::ZERO), CatalogError::Failed(_));
+            |status, body| !matches!(refused(&response(status, body), Duration::ZERO), CatalogError::Failed(_));
         assert!(is_final(StatusCode::CONFLICT, "the check has too many bytes"));
         assert!(is_final(StatusCode::FORBIDDEN, "not your row"));
         assert!(!is_final(StatusCode::INTERNAL_SERVER_ERROR, "No cluster leader"));
@@ -484,9 +488,9 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_right_that_is_missing() {
-        let mut denied = answer(StatusCode::FORBIDDEN, "not this service");
-        let missing = |answer: &Response<Bytes>| match refused(answer, Duration::ZERO) {
+    fn a_refusal_names_the_missing_permission() {
+        let mut denied = response(StatusCode::FORBIDDEN, "not this service");
+        let missing = |reply: &Response<Bytes>| match refused(reply, Duration::ZERO) {
             CatalogError::Denied { text, missing } if text == "not this service" => missing,
             other => panic!("{other:?}"),
         };

@@ -4,7 +4,7 @@
 use super::{rejoin, token_in};
 use crate::cluster::agent_entry::{self, AgentIdentity};
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry_requests::{EnterError, Entered, EntryKind, EntryRequests};
+use crate::cluster::entry_requests::{EnterError, EntryKind, EntryOutcome, EntryRequests};
 use crate::cluster::token::{Purpose, Token};
 use crate::config::Config;
 use crate::telemetry::chain;
@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Pause between two searches.
-const PAUSE: Duration = Duration::from_secs(5);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct ServerSearch {
     pub(super) upstream: Upstream,
@@ -39,15 +39,15 @@ impl ServerSearch {
         loop {
             tokio::select! {
                 request = requests.next() => {
-                    let EntryKind::Join { token, via } = &request.wish else { continue };
+                    let EntryKind::Join { token, via } = &request.kind else { continue };
                     let joined = self.join(Token::clone(token).with_contacts(via.clone())).await;
                     let has_moved = joined.as_ref().is_ok_and(|joined| joined.cluster_id != self.identity.cluster_id);
-                    request.answer(joined);
+                    request.reply(joined);
                     if has_moved {
                         return;
                     }
                 }
-                () = tokio::time::sleep(PAUSE) => {
+                () = tokio::time::sleep(SEARCH_INTERVAL) => {
                     if self.upstream.unconnected().is_some() {
                         self.upstream.add_servers(self.contacts().await);
                     }
@@ -65,19 +65,19 @@ impl ServerSearch {
 
     /// Joins with a token for agents. In the same cluster, this host keeps its services, because it proves the same key. A token for members is
     /// kept for the next start, because this process cannot be one.
-    async fn join(&self, token: Token) -> Result<Entered, EnterError> {
+    async fn join(&self, token: Token) -> Result<EntryOutcome, EnterError> {
         let failed = |error: &(dyn std::error::Error + 'static)| EnterError::Failed { why: chain(error) };
         if !matches!(token.purpose(), Purpose::Agent { .. }) {
-            rejoin::keep_token(&self.data_dir, &token).map_err(|error| failed(&error))?;
-            return Ok(Entered { cluster_id: self.identity.cluster_id, node_id: 0 });
+            rejoin::store_token(&self.data_dir, &token).map_err(|error| failed(&error))?;
+            return Ok(EntryOutcome { cluster_id: self.identity.cluster_id, node_id: 0 });
         }
         let mut joined = agent_entry::join_again(&token, self.contacts().await, &self.identity).await?;
         // In the same cluster, a copy of this host may use the same key.
         joined.is_unused = joined.cluster_id != self.identity.cluster_id;
         joined.store(&self.data_dir).map_err(|error| failed(&error))?;
         if joined.cluster_id == self.identity.cluster_id {
-            self.upstream.learn(joined.pin, joined.servers);
+            self.upstream.set_servers(joined.pin, joined.servers);
         }
-        Ok(Entered { cluster_id: joined.cluster_id, node_id: 0 })
+        Ok(EntryOutcome { cluster_id: joined.cluster_id, node_id: 0 })
     }
 }

@@ -2,15 +2,15 @@
 //! values that the next ones need.
 
 use super::build;
-use super::catalog::Replicated;
+use super::catalog::LocalCatalog;
+use super::client_gate::{self, ClientGate};
 use super::former_members::FormerMembers;
 use super::handler::{Handler, Services};
-use super::listen::{OwnFile, Ports};
-use super::opening::{self, Opening};
+use super::listen::{Ports, SocketFile};
 use super::rejoin::{self, Rejoin};
 use super::reload::{ReloadHandle, Reloader};
 use super::{
-    HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, Running, authority, complete_formation, datacenter, duties,
+    HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, Running, ca_setup, complete_formation, datacenter, duties,
     enter, recovered, supervise, tls_ports,
 };
 use crate::acl::Access;
@@ -19,7 +19,7 @@ use crate::cluster::audit::Audit;
 use crate::cluster::enrol::{Enroller, EnrollerParts};
 use crate::cluster::entry_requests::{self, EntryHandle, EntryRequest, EntryRequests, Requester};
 use crate::cluster::identity::{
-    Authority, CertificateFiles, CertificateStatus, IdentityFiles, IdentityRenewer, PeerPort,
+    CertificateFiles, CertificateStatus, ClusterCa, IdentityFiles, IdentityRenewer, PeerPort,
 };
 use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::local;
@@ -31,7 +31,7 @@ use crate::issuer::Issuer;
 use crate::metrics::Metrics;
 use crate::peer::{self, Limits, Pool, Transport};
 use crate::raft::{Consensus, Parts};
-use crate::shutdown::Hangups;
+use crate::shutdown::ReloadSignals;
 use crate::storage::Identity;
 use crate::systemd::{ReadyCondition, Supervisor};
 use crate::telemetry;
@@ -45,7 +45,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// Tasks and runtimes that all phases use.
-struct Work {
+struct TaskContext {
     tasks: TaskTracker,
     /// Stops answering peers.
     stop: CancellationToken,
@@ -54,27 +54,27 @@ struct Work {
 }
 
 /// A node with open ports, which reports the phase of its start to clients.
-struct Open {
+struct ListeningNode {
     /// The access control of clients.
     access: Access,
     pool: Pool,
     handler: Arc<Handler>,
     token: Option<Arc<Token>>,
-    lobby: EntryHandle,
-    wishes: EntryRequests,
+    entry_handle: EntryHandle,
+    requests: EntryRequests,
     peer_port: PeerPort,
     host: Host,
     http: HttpServer,
     /// Reports to the HTTP server that the node is a member.
-    begin: oneshot::Sender<Joined>,
+    joined: oneshot::Sender<Joined>,
     /// Taken when DNS has a state to answer from.
     dns: Option<oneshot::Sender<Consensus>>,
-    own_admin: Option<OwnFile>,
+    admin_socket: Option<SocketFile>,
 }
 
 /// Files that are read again while the node runs.
 struct Files {
-    brought: Option<CertificateFiles>,
+    cert_files: Option<CertificateFiles>,
     reload: ReloadHandle,
 }
 
@@ -87,7 +87,7 @@ struct Member {
     supervisor: Supervisor,
     consensus: Consensus,
     audit: Audit,
-    authority: Option<Authority>,
+    ca: Option<ClusterCa>,
     issuer: Issuer,
     liveness: AgentLiveness,
 }
@@ -99,60 +99,61 @@ impl Node {
         mut self,
         http_runtime: &Handle,
         stop: &CancellationToken,
-        hangups: Hangups,
+        hangups: ReloadSignals,
     ) -> Result<Running, NodeError> {
         let conditions = self.conditions.take().expect("a node starts once");
         conditions.storage_verified.mark_met();
-        let work = Work { tasks: TaskTracker::new(), stop: CancellationToken::new(), http: http_runtime.clone() };
+        let work =
+            TaskContext { tasks: TaskTracker::new(), stop: CancellationToken::new(), http: http_runtime.clone() };
         let mut open = self.open_ports(&work).await?;
         conditions.listening.mark_met();
-        supervise::feel_runtimes(
+        supervise::monitor_runtimes(
             &work.tasks,
             http_runtime,
             &self.metrics.supervision,
-            supervise::SERVER_NAP,
+            supervise::SERVER_LAG_INTERVAL,
             &work.stop,
         );
-        self.sight.lobby(&open.lobby);
+        self.status_sources.entry_handle(&open.entry_handle);
         let files = self.follow_files(&open.host, hangups, &work);
         let identified = self.identify(&mut open, stop).await;
         if let Err(NodeError::JoinedAsAgent | NodeError::JoinedDatacenter { .. }) = &identified {
             // The client that requested it receives its response before this process ends.
             open.http.close().await;
         }
-        let (identity, asked) = identified?;
+        let (identity, requested) = identified?;
         conditions.member.mark_met();
         // Boxed because this future is large, which keeps the future of `start` small.
         let member = Box::pin(self.begin_consensus(&mut open, identity, stop)).await?;
         let unblock = supervise::end_start_without_leader(member.consensus.clone(), member.supervisor.clone());
         work.tasks.spawn(work.stop.clone().run_until_cancelled_owned(unblock));
         member.admit_others(&open, &work, stop).await;
-        member.answer(open, files, work, (asked, conditions.caught_up), stop).await
+        member.serve_clients(open, files, work, (requested, conditions.caught_up), stop).await
     }
 
     /// Opens the ports before the node is in a cluster. Clients can then see the state of the node and request a join.
-    async fn open_ports(&mut self, work: &Work) -> Result<Open, NodeError> {
-        let myself = build::local(&self.config, self.storage.identity.as_ref());
+    async fn open_ports(&mut self, work: &TaskContext) -> Result<ListeningNode, NodeError> {
+        let myself = build::local_identity(&self.config, self.storage.identity.as_ref());
         let pool = Pool::new(self.transport.clone(), myself, self.metrics.peer.clone(), &work.http);
-        rejoin::recall(&self.config.storage.data_dir, pool.disks())?;
+        rejoin::restore_fence(&self.config.storage.data_dir, pool.disks())?;
         let snapshots = self.storage.state.store().snapshots().path().to_owned();
-        let nobody = build::local(&self.config, None);
+        let nobody = build::local_identity(&self.config, None);
         let (agents, from_agents) = mpsc::channel(peer::AGENT_HANDSHAKES_MAX);
         let promise = build::promise(&self.config, self.clock);
         let handler = Arc::new(Handler::new(nobody, snapshots, promise, agents, work.http.clone()));
         let token = self.token()?;
         if let Some(token) = &token {
-            handler.hold(Arc::clone(token));
+            handler.set_token(Arc::clone(token));
         }
         let ports = Ports::open(&self.config, std::mem::take(&mut self.passed))?;
         let peer_port = self.serve_peers(ports.rpc, ports.unserved_rpc, &handler, work)?;
-        let (lobby, wishes) = entry_requests::lobby();
-        let (stop, (begin, member)) = (CancellationToken::new(), oneshot::channel());
+        let (entry_handle, requests) = entry_requests::entry_channel();
+        let (stop, (joined, member)) = (CancellationToken::new(), oneshot::channel());
         let limits = LiveLimits::new(self.config.http.limits.clone());
         let was_member = self.storage.identity.is_some();
         let host = build::host(&self.config, &limits, &self.metrics, self.clock, ports.list)?;
-        let hold = was_member.then_some(self.config.raft.hold);
-        let waiting = WaitingNode { host: host.clone(), lobby: lobby.clone(), hold };
+        let hold_timeout = was_member.then_some(self.config.raft.hold);
+        let waiting = WaitingNode { host: host.clone(), entry_handle: entry_handle.clone(), hold_timeout };
         let own = self.transport.tls();
         let tls = tls_ports(&self.config, own, ports.https, ports.issuers, &work.tasks, &work.stop)?;
         let listeners = Listeners { tls, agents: Some(from_agents), ..ports.http };
@@ -168,8 +169,21 @@ impl Node {
         };
         let answering = dns::start(parts, state, work.stop.clone());
         work.tasks.spawn(answering.map_err(|source| NodeError::Dns { source })?);
-        let (http, dns, own_admin) = (HttpServer { task, stop }, Some(dns), ports.own_admin);
-        Ok(Open { access, pool, handler, token, lobby, wishes, peer_port, host, http, begin, dns, own_admin })
+        let (http, dns, admin_socket) = (HttpServer { task, stop }, Some(dns), ports.admin_file);
+        Ok(ListeningNode {
+            access,
+            pool,
+            handler,
+            token,
+            entry_handle,
+            requests,
+            peer_port,
+            host,
+            http,
+            joined,
+            dns,
+            admin_socket,
+        })
     }
 
     /// Serves the port for other nodes. A cluster of one keeps it closed, with the means to open it for the first other node.
@@ -178,7 +192,7 @@ impl Node {
         listeners: Vec<TcpListener>,
         unserved: Option<TcpListener>,
         handler: &Arc<Handler>,
-        work: &Work,
+        work: &TaskContext,
     ) -> Result<PeerPort, NodeError> {
         if let Some(listener) = listeners.first() {
             // A passed socket may be bound to another address than the configured one.
@@ -203,51 +217,51 @@ impl Node {
         })
     }
 
-    fn follow_files(&self, host: &Host, hangups: Hangups, work: &Work) -> Files {
-        let brought = self.transport.tls().and_then(|tls| CertificateFiles::of(tls, &self.metrics));
-        if let Some(brought) = &brought {
-            work.tasks.spawn(brought.clone().run(work.stop.clone()));
+    fn follow_files(&self, host: &Host, hangups: ReloadSignals, work: &TaskContext) -> Files {
+        let cert_files = self.transport.tls().and_then(|tls| CertificateFiles::of(tls, &self.metrics));
+        if let Some(cert_files) = &cert_files {
+            work.tasks.spawn(cert_files.clone().run(work.stop.clone()));
         }
         let (loaded, counted) = (self.loaded.clone(), self.metrics.supervision.reload.clone());
-        let reloader = Reloader::new(loaded, host, brought.clone(), counted, self.supervisor.clone());
+        let reloader = Reloader::new(loaded, host, cert_files.clone(), counted, self.supervisor.clone());
         let reload = reloader.handle(&hangups);
         work.tasks.spawn(reloader.run(hangups, work.stop.clone()));
-        Files { brought, reload }
+        Files { cert_files, reload }
     }
 
     /// Returns the identity of this node. If it is in no cluster, it enters one. A client that requested this is answered when the
     /// node serves.
     async fn identify(
         &mut self,
-        open: &mut Open,
+        open: &mut ListeningNode,
         stop: &CancellationToken,
     ) -> Result<(Identity, Option<EntryRequest>), NodeError> {
         if let Some(identity) = self.storage.identity.clone() {
             return Ok((identity, None));
         }
-        let (identity, asked) = if self.config.cluster.is_entered() {
-            let asking = (&open.lobby, &mut open.wishes);
+        let (identity, requested) = if self.config.cluster.uses_init_or_join() {
+            let asking = (&open.entry_handle, &mut open.requests);
             self.enter(&open.handler, asking, open.token.as_ref(), stop).await?
         } else {
-            (self.become_member(&open.pool, &open.handler, &open.lobby, stop).await?, None)
+            (self.become_member(&open.pool, &open.handler, &open.entry_handle, stop).await?, None)
         };
         let Some(name) = datacenter::learned(&self.config)?.filter(|name| *name != self.config.http.datacenter) else {
-            return Ok((identity, asked));
+            return Ok((identity, requested));
         };
         // The next start must not look like a start that has failed.
         self.supervisor.ready_for_operator();
-        enter::tell(asked, &identity);
+        enter::reply_entered(requested, &identity);
         Err(NodeError::JoinedDatacenter { name })
     }
 
     async fn begin_consensus(
         self,
-        open: &mut Open,
+        open: &mut ListeningNode,
         identity: Identity,
         stop: &CancellationToken,
     ) -> Result<Member, NodeError> {
-        let Node { config, clock, metrics, storage, space, transport, supervisor, sight, .. } = self;
-        let known = build::local(&config, Some(&identity));
+        let Node { config, clock, metrics, storage, space, transport, supervisor, status_sources, .. } = self;
+        let known = build::local_identity(&config, Some(&identity));
         open.pool.become_member(known.clone());
         metrics.cluster.recovery_epoch.set(u64::from(recoveries(identity.epoch)));
         let form = identity.is_founder && storage.is_empty();
@@ -264,32 +278,32 @@ impl Node {
         // Committed entries are applied first, which waits while the disk is full.
         let starting = Consensus::start(parts, form);
         let consensus = stop.run_until_cancelled(starting).await.ok_or(NodeError::Stopped)??;
-        sight.member(&consensus);
+        status_sources.member(&consensus);
         consensus.watched_threads().into_iter().for_each(|watched| supervisor.watch(watched));
-        open.handler.begin(known, consensus.clone());
-        if form || opening::has_state(&consensus) {
+        open.handler.set_member(known, consensus.clone());
+        if form || client_gate::has_state(&consensus) {
             // Sending fails if DNS is off.
             open.dns.take().into_iter().for_each(|dns| drop(dns.send(consensus.clone())));
         }
         complete_formation(&consensus, stop).await;
-        recovered::leave_lost_indexes(&consensus, &config.storage.data_dir, stop).await;
+        recovered::skip_lost_indexes(&consensus, &config.storage.data_dir, stop).await;
         let audit = Audit::new(clock, metrics.cluster.clone());
         if form {
-            let by = open.lobby.requester();
-            keep_to_hosts(&consensus, open.is_hosts_only(by.as_ref())).await;
-            audit.formed(consensus.identity().cluster_id, by);
+            let by = open.entry_handle.requester();
+            restrict_admin(&consensus, open.has_local_admin_only(by.as_ref())).await;
+            audit.cluster_formed(consensus.identity().cluster_id, by);
         }
-        let authority = authority::of(&config, &transport, &consensus, clock)?;
-        let issuer = Issuer::new(consensus.clone(), authority.as_ref(), audit.clone(), clock, metrics.issuer.clone());
+        let ca = ca_setup::cluster_ca(&config, &transport, &consensus, clock)?;
+        let issuer = Issuer::new(consensus.clone(), ca.as_ref(), audit.clone(), clock, metrics.issuer.clone());
         let liveness = AgentLiveness::new(clock);
-        Ok(Member { config, clock, metrics, transport, supervisor, consensus, audit, authority, issuer, liveness })
+        Ok(Member { config, clock, metrics, transport, supervisor, consensus, audit, ca, issuer, liveness })
     }
 }
 
-impl Open {
+impl ListeningNode {
     /// Returns whether the cluster that this node forms is administered only on its hosts. That needs an admin socket. `by`: the client that
     /// has requested the cluster.
-    fn is_hosts_only(&self, by: Option<&Requester>) -> bool {
+    fn has_local_admin_only(&self, by: Option<&Requester>) -> bool {
         match by {
             Some(by) => by.has_admin_socket,
             None => {
@@ -301,7 +315,7 @@ impl Open {
 }
 
 /// Restricts the administration of a new cluster to its hosts, until access control is enabled.
-async fn keep_to_hosts(consensus: &Consensus, is_hosts_only: bool) {
+async fn restrict_admin(consensus: &Consensus, is_hosts_only: bool) {
     if is_hosts_only && let Err(error) = consensus.propose(&AclWrite::HostsOnly(true)).await {
         let error = telemetry::chain(&error);
         tracing::error!(error, "every client may administer this cluster; run `konsulctl acl administration hosts`");
@@ -310,11 +324,11 @@ async fn keep_to_hosts(consensus: &Consensus, is_hosts_only: bool) {
 
 impl Member {
     /// Starts the services for other members, and admits joining nodes.
-    async fn admit_others(&self, open: &Open, work: &Work, stop: &CancellationToken) {
-        let Member { config, clock, metrics, consensus, audit, authority, issuer, liveness, .. } = self;
+    async fn admit_others(&self, open: &ListeningNode, work: &TaskContext, stop: &CancellationToken) {
+        let Member { config, clock, metrics, consensus, audit, ca, issuer, liveness, .. } = self;
         let parts = EnrollerParts {
             consensus: consensus.clone(),
-            authority: authority.clone(),
+            ca: ca.clone(),
             audit: audit.clone(),
             clock: *clock,
             token: open.handler.token().map(|token| Token::clone(&token)),
@@ -327,14 +341,14 @@ impl Member {
         let address = duties.address.clone();
         duties::begin(duties, config, &work.tasks, &work.stop);
         if consensus.identity().epoch > 0 {
-            let local = build::local(config, Some(consensus.identity()));
+            let local = build::local_identity(config, Some(consensus.identity()));
             let former = FormerMembers::new(consensus.clone(), self.transport.clone(), local, *clock);
             work.tasks.spawn(work.stop.clone().run_until_cancelled_owned(Box::pin(former.watch())));
         }
         // The audit stops together with HTTP, so that its last rows are written while peers can still be reached.
         work.tasks.spawn(audit.clone().run(consensus.clone(), open.http.stop.clone()));
         let services = Services {
-            authority: authority.clone(),
+            ca: ca.clone(),
             issuer: issuer.clone(),
             agents: liveness.clone(),
             refusals: open.access.refusals().clone(),
@@ -343,39 +357,44 @@ impl Member {
             datacenter: config.http.datacenter.clone(),
         };
         open.handler.admit_others(services, Enroller::new(parts));
-        if let Some(authority) = authority {
+        if let Some(ca) = ca {
             let files = IdentityFiles::in_data_dir(&config.storage.data_dir);
-            let keeper = IdentityRenewer::new(authority.clone(), files, metrics.identity.clone());
+            let keeper = IdentityRenewer::new(ca.clone(), files, metrics.identity.clone());
             work.tasks.spawn(keeper.run(work.stop.clone()));
-            authority::founded(consensus, authority, open.handler.token().as_deref(), *clock, stop).await;
+            ca_setup::wait_for_ca(consensus, ca, open.handler.token().as_deref(), *clock, stop).await;
         }
     }
 
     /// Starts to answer requests. If this node has just joined, it answers them when it has received the state of its cluster.
-    async fn answer(
+    async fn serve_clients(
         self,
-        open: Open,
+        open: ListeningNode,
         files: Files,
-        work: Work,
-        (asked, caught_up): (Option<EntryRequest>, ReadyCondition),
+        work: TaskContext,
+        (join_request, caught_up): (Option<EntryRequest>, ReadyCondition),
         stop: &CancellationToken,
     ) -> Result<Running, NodeError> {
-        let Member { config, clock, metrics, transport, supervisor, consensus, audit, authority, issuer, liveness } =
-            self;
-        let Open { access, pool, peer_port, lobby, wishes, http, begin, dns, own_admin, .. } = open;
-        let Work { tasks, stop: stop_peers, http: threads } = work;
+        let Member { config, clock, metrics, transport, supervisor, consensus, audit, ca, issuer, liveness } = self;
+        let ListeningNode {
+            access,
+            pool,
+            peer_port,
+            entry_handle,
+            requests: wishes,
+            http,
+            joined,
+            dns,
+            admin_socket,
+            ..
+        } = open;
+        let TaskContext { tasks, stop: stop_peers, http: threads } = work;
         let data_dir = config.storage.data_dir.clone();
-        let rejoin = Rejoin {
-            consensus: consensus.clone(),
-            authority: authority.clone(),
-            data_dir,
-            clock,
-            wishes: Mutex::new(wishes),
-        };
-        let join_setup = authority::join_setup(&config, authority.as_ref(), peer_port, &tasks, stop).await?;
-        let (tls, brought) = (transport.tls().cloned(), files.brought);
-        let certificates = CertificateStatus { tls, authority, brought, join_setup, pool: pool.clone(), clock };
-        let catalog = Arc::new(Replicated(consensus.clone()));
+        let rejoin =
+            Rejoin { consensus: consensus.clone(), ca: ca.clone(), data_dir, clock, requests: Mutex::new(wishes) };
+        let join_setup = ca_setup::join_setup(&config, ca.as_ref(), peer_port, &tasks, stop).await?;
+        let (tls, cert_files) = (transport.tls().cloned(), files.cert_files);
+        let certificates = CertificateStatus { tls, ca, cert_files, join_setup, pool: pool.clone(), clock };
+        let catalog = Arc::new(LocalCatalog(consensus.clone()));
         let (agent, checks) = build::agent(&config, catalog, &metrics, &files.reload);
         let started = AgentDns::start(config.dns.clone(), access.clone(), consensus.clone(), stop_peers.clone());
         let (agent_dns, answering) = started.map_err(|source| NodeError::Dns { source })?;
@@ -390,12 +409,20 @@ impl Member {
             agent_dns,
             session_ttl_min: config.cluster.session_ttl_min,
             pending: build::pending(&config, &agent),
-            lobby: lobby.clone(),
+            entry_handle: entry_handle.clone(),
         };
-        let requests = opening::Http { begin, agent, cluster, threads, stop: http.stop.clone() };
-        let opening = Opening { consensus: consensus.clone(), http: requests, dns, checks, lobby, asked, caught_up };
+        let requests = client_gate::Http { start: joined, agent, cluster, threads, stop: http.stop.clone() };
+        let opening = ClientGate {
+            consensus: consensus.clone(),
+            http: requests,
+            dns,
+            checks,
+            entry_handle,
+            join_request,
+            caught_up,
+        };
         // Boxed for the same reason as above.
-        Box::pin(opening.begin(&tasks, &stop_peers)).await;
-        Ok(Running { consensus, pool, tasks, http, stop_peers, supervisor, own_admin, rejoin })
+        Box::pin(opening.start(&tasks, &stop_peers)).await;
+        Ok(Running { consensus, pool, tasks, http, stop_peers, supervisor, admin_socket, rejoin })
     }
 }

@@ -16,15 +16,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// Pause between two checks whether this node has caught up, if the leader answers at once.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long the service manager waits for a node that reaches no leader.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Interval for measuring the delay of a runtime. On a server, a short delay can cause an election.
-pub(super) const SERVER_NAP: Duration = Duration::from_millis(250);
+pub(super) const SERVER_LAG_INTERVAL: Duration = Duration::from_millis(250);
 /// On an agent, only seconds matter, and the measurement would be most of its work.
-pub(super) const AGENT_NAP: Duration = Duration::from_secs(2);
+pub(super) const AGENT_LAG_INTERVAL: Duration = Duration::from_secs(2);
 /// The metric shows the longest delay in two such windows.
 const LAG_WINDOW: Duration = Duration::from_secs(10);
 
@@ -39,7 +39,7 @@ pub(super) struct Conditions {
 /// The sources for the description of the node, which are set during the start.
 #[derive(Clone, Default)]
 pub(super) struct StatusSources {
-    lobby: Arc<OnceLock<EntryHandle>>,
+    entry_handle: Arc<OnceLock<EntryHandle>>,
     consensus: Arc<OnceLock<Consensus>>,
 }
 
@@ -68,12 +68,12 @@ fn log(thread: &'static str, verdict: Verdict) {
 
 impl StatusSources {
     /// Connects the supervisor with the description of this node, the log and the metrics.
-    pub(super) fn tell(&self, supervisor: &Supervisor, metrics: &Metrics) {
+    pub(super) fn connect(&self, supervisor: &Supervisor, metrics: &Metrics) {
         let (sight, storage, of_threads) = (self.clone(), metrics.storage.clone(), metrics.supervision.clone());
         supervisor.describe(move || sight.describe(&storage));
-        let mut told = BTreeMap::new();
+        let mut reported = BTreeMap::new();
         supervisor.observe(move |thread, verdict| {
-            let before = told.insert(thread, verdict).unwrap_or(Verdict::Alive);
+            let before = reported.insert(thread, verdict).unwrap_or(Verdict::Alive);
             if discriminant(&before) != discriminant(&verdict) {
                 log(thread, verdict);
             }
@@ -85,8 +85,8 @@ impl StatusSources {
         });
     }
 
-    pub(super) fn lobby(&self, lobby: &EntryHandle) {
-        self.lobby.get_or_init(|| lobby.clone());
+    pub(super) fn entry_handle(&self, lobby: &EntryHandle) {
+        self.entry_handle.get_or_init(|| lobby.clone());
     }
 
     pub(super) fn member(&self, consensus: &Consensus) {
@@ -95,23 +95,23 @@ impl StatusSources {
 
     fn describe(&self, storage: &StorageMetrics) -> Description {
         let (read, expected) = storage.recovery_progress();
-        let status = match (self.consensus.get(), self.lobby.get()) {
+        let status = match (self.consensus.get(), self.entry_handle.get()) {
             _ if read < expected => format!("recovering: {} of {} MB", read >> 20, expected >> 20),
             (Some(consensus), _) => consensus.status().summary(),
-            (None, Some(lobby)) => format!("not in a cluster yet: {}", lobby.doing().what),
+            (None, Some(entry_handle)) => format!("not in a cluster yet: {}", entry_handle.activity().description),
             (None, None) => "starting".to_owned(),
         };
         // A fenced node does not recover by waiting: an operator has to act.
         let waits_for_others = match self.consensus.get() {
             Some(consensus) => consensus.fenced().is_some(),
-            None => self.lobby.get().is_some(),
+            None => self.entry_handle.get().is_some(),
         };
         Description { status, progress: read, waits_for_others }
     }
 }
 
 /// Waits until this node has applied everything that the leader has committed. Returns `false` if the node stops before.
-pub(super) async fn agree_with_leader(consensus: &Consensus, stop: &CancellationToken) -> bool {
+pub(super) async fn sync_with_leader(consensus: &Consensus, stop: &CancellationToken) -> bool {
     loop {
         let permit = stop.run_until_cancelled(consensus.permit(Consistency::Leader)).await;
         match permit {
@@ -119,7 +119,7 @@ pub(super) async fn agree_with_leader(consensus: &Consensus, stop: &Cancellation
             Some(Ok(_)) => return true,
             Some(Err(error)) => tracing::debug!(%error, "not caught up yet"),
         }
-        if stop.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_none() {
+        if stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_none() {
             return false;
         }
     }
@@ -127,14 +127,14 @@ pub(super) async fn agree_with_leader(consensus: &Consensus, stop: &Cancellation
 
 /// Waits until this node has caught up with its leader, and then reports it as ready.
 pub(super) async fn catch_up(consensus: Consensus, latch: ReadyCondition, stop: CancellationToken) {
-    if !agree_with_leader(&consensus, &stop).await {
+    if !sync_with_leader(&consensus, &stop).await {
         return;
     }
     // Noted first, so that `/health/ready` succeeds when systemd learns that the node is ready.
     consensus.set_caught_up();
     latch.mark_met();
     tracing::info!(message_id = events::NODE_READY, "ready: this member has caught up with the leader");
-    if let Some(Err(error)) = stop.run_until_cancelled(restart_permit::give_back(&consensus)).await {
+    if let Some(Err(error)) = stop.run_until_cancelled(restart_permit::release(&consensus)).await {
         let error = telemetry::chain(&error);
         tracing::warn!(%error, "this node could not release the restart lock; other nodes have to wait until it \
                                 expires");
@@ -154,35 +154,35 @@ pub(super) async fn end_start_without_leader(consensus: Consensus, supervisor: S
             );
             supervisor.ready_for_operator();
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Measures how late the two runtimes wake their tasks: the current runtime, and that of HTTP.
-pub(super) fn feel_runtimes(
+pub(super) fn monitor_runtimes(
     tasks: &TaskTracker,
     http: &Handle,
     metrics: &SupervisionMetrics,
-    nap: Duration,
+    interval: Duration,
     stop: &CancellationToken,
 ) {
-    tasks.spawn(feel_lag(metrics.clone(), "raft", nap, stop.clone()));
-    tasks.spawn_on(feel_lag(metrics.clone(), "http", nap, stop.clone()), http);
+    tasks.spawn(measure_lag(metrics.clone(), "raft", interval, stop.clone()));
+    tasks.spawn_on(measure_lag(metrics.clone(), "http", interval, stop.clone()), http);
 }
 
 /// Measures how late the current runtime wakes its tasks. The metric shows the maximum of the current and the previous window, so
 /// that every scrape sees it.
-async fn feel_lag(metrics: SupervisionMetrics, runtime: &'static str, nap: Duration, stop: CancellationToken) {
+async fn measure_lag(metrics: SupervisionMetrics, runtime: &'static str, interval: Duration, stop: CancellationToken) {
     let shown: SecondsGauge = metrics.runtime_lag_seconds.get_or_create_owned(&[("runtime", runtime)]);
     let mut before = Duration::ZERO;
     loop {
         let mut worst = Duration::ZERO;
-        for _ in 0..LAG_WINDOW.as_millis() / nap.as_millis() {
+        for _ in 0..LAG_WINDOW.as_millis() / interval.as_millis() {
             let asleep = Instant::now();
-            if stop.run_until_cancelled(tokio::time::sleep(nap)).await.is_none() {
+            if stop.run_until_cancelled(tokio::time::sleep(interval)).await.is_none() {
                 return;
             }
-            worst = worst.max(asleep.elapsed().saturating_sub(nap));
+            worst = worst.max(asleep.elapsed().saturating_sub(interval));
             shown.set(worst.max(before).as_secs_f64());
         }
         before = worst;

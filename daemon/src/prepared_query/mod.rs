@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 /// The prefix of a hashed token in a stored query. The state contains only the hash, not the secret.
-const HASH: &str = "sha256:";
+const HASH_PREFIX: &str = "sha256:";
 
 /// The reason why a query cannot be run.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum QueryError {
     #[error("Query not found")]
-    None,
+    NotFound,
     #[error("{0}")]
     Template(String),
     #[error("the definition of prepared query {id}")]
@@ -42,23 +42,23 @@ pub(crate) fn resolved(name: &str, view: &View) -> Result<PreparedQuery, QueryEr
         Ok(id) => view.prepared_query(id.into_bytes())?,
         Err(_) => view.prepared_query_for(name)?,
     };
-    let query = stored(&row.ok_or(QueryError::None)?)?;
+    let query = stored(&row.ok_or(QueryError::NotFound)?)?;
     template::rendered(&query, name).map_err(QueryError::Template)
 }
 
 /// Returns the stored form of a token, given the hash of its secret.
 pub(crate) fn token(hash: [u8; 32]) -> String {
-    format!("{HASH}{}", STANDARD.encode(hash))
+    format!("{HASH_PREFIX}{}", STANDARD.encode(hash))
 }
 
 /// Returns the holder of the token with which a query runs, or `None` if the query runs with the permissions of its client.
-pub(crate) fn holder(query: &PreparedQuery) -> Option<Caller> {
-    let hash = STANDARD.decode(query.token.strip_prefix(HASH)?).ok()?;
+pub(crate) fn token_holder(query: &PreparedQuery) -> Option<Caller> {
+    let hash = STANDARD.decode(query.token.strip_prefix(HASH_PREFIX)?).ok()?;
     Some(Caller::of(Principal::Bearer(hash.try_into().ok()?)))
 }
 
 /// Returns whether the query selects this instance. `checks`: those of the instance and of its host.
-pub(crate) fn finds(wanted: &ServiceQuery, instance: &Instance<'_>, checks: &[Row<Check<'_>>]) -> bool {
+pub(crate) fn selects(wanted: &ServiceQuery, instance: &Instance<'_>, checks: &[Row<Check<'_>>]) -> bool {
     let ignored = wanted.ignore_check_ids.as_deref().unwrap_or_default();
     let counts = |check: &&Row<Check<'_>>| !ignored.iter().any(|id| id == check.value.id);
     let status = checks.iter().filter(counts).map(|check| check.value.status).max().unwrap_or(CheckStatus::Passing);
@@ -86,9 +86,9 @@ mod tests {
     #[test]
     fn a_stored_query_has_the_hash_of_its_token_and_runs_for_its_holder() {
         let query = |token: String| PreparedQuery { token, ..PreparedQuery::default() };
-        assert_eq!(holder(&query(token([0xa5; 32]))), Some(Caller::of(Principal::Bearer([0xa5; 32]))));
+        assert_eq!(token_holder(&query(token([0xa5; 32]))), Some(Caller::of(Principal::Bearer([0xa5; 32]))));
         for other in ["", "secret", "sha256:", "sha256:AAAA"] {
-            assert_eq!(holder(&query(other.to_owned())), None, "{other}");
+            assert_eq!(token_holder(&query(other.to_owned())), None, "{other}");
         }
     }
 }

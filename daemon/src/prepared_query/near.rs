@@ -11,7 +11,7 @@ const CLIENT: &str = "_ip";
 
 /// The location of a client.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Vantage {
+pub(crate) struct ClientLocation {
     /// The host that answers the query.
     pub(crate) host: Box<str>,
     /// The address of the client, if it has one.
@@ -31,7 +31,7 @@ pub(crate) enum Near {
 
 impl Near {
     /// Parses the value that a client sends: the name of a host, `_agent` or `_ip`.
-    pub(crate) fn of(text: &str, from: &Vantage) -> Near {
+    pub(crate) fn of(text: &str, from: &ClientLocation) -> Near {
         match text {
             "" => Near::Nowhere,
             AGENT => Near::Host(from.host.clone()),
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn the_own_host_comes_first_and_the_others_in_any_order() {
-        let from = Vantage { host: "n3".into(), client: Some([10, 0, 0, 2].into()) };
+        let from = ClientLocation { host: "n3".into(), client: Some([10, 0, 0, 2].into()) };
         let hosts = [("n1", "10.0.0.1"), ("n2", "10.0.0.2"), ("N3", "10.0.0.3"), ("n4", "n4.example")];
         let orders = |near: &str| -> BTreeSet<Vec<&str>> {
             let near = Near::of(near, &from);

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_the_name_are_put_in() {
+    fn parts_of_the_name_are_interpolated() {
         let table = [
             ("", "${name.suffix}", "geo-web", "web"),
             ("", "${name.full}/${ name.prefix }", "GEO-web", "GEO-web/GEO-"),

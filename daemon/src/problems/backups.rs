@@ -62,7 +62,7 @@ fn lost_destination(former: &BackupDestination, servers: &[BackupServer]) -> Opt
     let voter = servers.iter().find(|server| server.voter && !server.settings.own_copy)?;
     let text = "no voter has the backup destination of the former servers".to_owned();
     let cause = format!("they saved to {former}; set KONSUL_BACKUP_TO in /etc/konsul/backup.conf on each voter");
-    Some(of_server(voter, "backup-destination-lost", Reason::BackupSettingsWrong, text, cause))
+    Some(server_problem(voter, "backup-destination-lost", Reason::BackupSettingsWrong, text, cause))
 }
 
 fn differences(servers: &[BackupServer]) -> Vec<Problem> {
@@ -82,7 +82,7 @@ fn other_destination(server: &BackupServer, servers: &[BackupServer]) -> Option<
     };
     let text = format!("{} lacks the backup settings of {}", server.node, model.node);
     let cause = format!("{} {own}, but {} saves to {wanted}", server.node, model.node);
-    Some(of_server(server, "backup-destination", Reason::BackupSettingsDiffer, text, cause))
+    Some(server_problem(server, "backup-destination", Reason::BackupSettingsDiffer, text, cause))
 }
 
 fn outdated_log(server: &BackupServer) -> Option<Problem> {
@@ -90,7 +90,7 @@ fn outdated_log(server: &BackupServer) -> Option<Problem> {
     let (log, daily) = both.filter(|(log, daily)| log != daily)?;
     let text = format!("{} archives the log with earlier settings", server.node);
     let cause = format!("the log goes to {log}, but backups go to {daily}");
-    Some(of_server(server, "backup-outdated", Reason::BackupSettingsOutdated, text, cause))
+    Some(server_problem(server, "backup-outdated", Reason::BackupSettingsOutdated, text, cause))
 }
 
 fn other_receiver(server: &BackupServer, servers: &[BackupServer]) -> Option<Problem> {
@@ -104,11 +104,11 @@ fn other_receiver(server: &BackupServer, servers: &[BackupServer]) -> Option<Pro
     (server.voter && is_known && server.settings.receiver != model.settings.receiver).then(|| {
         let text = format!("{} lacks the address for notifications of {}", server.node, model.node);
         let cause = format!("messages that only {} can send do not reach that receiver", server.node);
-        of_server(server, "receiver", Reason::ReceiverDiffers, text, cause)
+        server_problem(server, "receiver", Reason::ReceiverDiffers, text, cause)
     })
 }
 
-fn of_server(server: &BackupServer, subject: &str, reason: Reason, text: String, cause: String) -> Problem {
+fn server_problem(server: &BackupServer, subject: &str, reason: Reason, text: String, cause: String) -> Problem {
     Problem {
         name: server.node.clone(),
         hosts: vec![server.node.clone()],
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_destination_stays_missed_after_its_last_server_was_replaced() {
+    fn a_lost_destination_is_reported_after_its_last_server_was_replaced() {
         let former = BackupDestination { location: "s3://b".to_owned(), encryption: String::new() };
         for (location, own_copy, is_problem) in
             [(DEFAULT_DESTINATION, false, true), (DEFAULT_DESTINATION, true, false), ("s3://other", false, false)]
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_failed_test_of_the_destination_outlasts_the_server_that_ran_it() {
-        let failure = |is_of_cluster| Failure { node_id: 9, since_ms: 7, cause: "damaged".to_owned(), is_of_cluster };
+        let failure = |is_leader_job| Failure { node_id: 9, since_ms: 7, cause: "damaged".to_owned(), is_leader_job };
         let failures = vec![(BackupKind::Verified, failure(true)), (BackupKind::Verified, failure(false))];
         let found = failed_jobs(failures, &status(&["alive"], 0, true).members);
         let [one] = found.as_slice() else { panic!("{found:?}") };
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn a_failed_job_is_a_problem_while_its_host_is_a_member() {
-        let failure = |node_id| Failure { node_id, since_ms: 7, cause: "full".to_owned(), is_of_cluster: true };
+        let failure = |node_id| Failure { node_id, since_ms: 7, cause: "full".to_owned(), is_leader_job: true };
         let failures = vec![(BackupKind::Saved, failure(2)), (BackupKind::Log, failure(3))];
         let found = failed_jobs(failures, &status(&["alive", "alive"], 0, true).members);
         let [one] = found.as_slice() else { panic!("{found:?}") };

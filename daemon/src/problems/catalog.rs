@@ -17,7 +17,7 @@ const CAUSE_CHARS_MAX: usize = 300;
 /// The end of the text that stands for a missing reason of a maintenance, as in Consul.
 const NO_REASON: &str = "no reason was provided. This is a default message.";
 
-pub(super) struct Found {
+pub(super) struct CatalogProblems {
     pub(super) problems: Vec<Problem>,
     /// The hosts in maintenance, in lower case.
     pub(super) maintained: BTreeSet<String>,
@@ -82,18 +82,18 @@ impl<'v> Services<'v> {
 /// Returns one problem for each service, for each host, and for each maintenance. Instances on a silent host, or in maintenance, are no
 /// problem of their service as long as other instances work. `members`: the members of the cluster, whose silence is reported as that of a
 /// member.
-pub(super) fn find(view: &View, members: &[Member]) -> Result<Found, StateError> {
+pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, StateError> {
     let critical = view.critical_checks()?;
     let mut services = Services::default();
     let mut hosts: BTreeMap<String, Vec<&Check<'_>>> = BTreeMap::new();
-    let mut found = Found { problems: Vec::new(), maintained: BTreeSet::new() };
+    let mut found = CatalogProblems { problems: Vec::new(), maintained: BTreeSet::new() };
     for Row { value: check, .. } in &critical {
         if check.service_id.is_empty() {
             hosts.entry(check.node.to_ascii_lowercase()).or_default().push(check);
             continue;
         }
         let since = view.status_since(check)?;
-        let maintenance = is_maintenance(check).then(|| Problem { since, ..of_maintenance(check) });
+        let maintenance = is_maintenance(check).then(|| Problem { since, ..maintenance_problem(check) });
         let cause = if maintenance.is_some() { Cause::Maintenance } else { Cause::Own(check.output) };
         let explained_by = maintenance.as_ref().map(|problem| problem.id.clone());
         services.add(check.service_name, check.service_id, Instance { host: check.node, cause, explained_by, since });
@@ -109,10 +109,10 @@ pub(super) fn find(view: &View, members: &[Member]) -> Result<Found, StateError>
         let is_silent_member = is_member && checks.iter().any(|check| check.id == SERF_HEALTH);
         let (cause, problem) = if maintenance.is_some() {
             found.maintained.insert(name);
-            (Cause::Maintenance, Some(of_maintenance(first)))
+            (Cause::Maintenance, Some(maintenance_problem(first)))
         } else {
             let own = checks.iter().copied().filter(|check| !is_member || check.id != SERF_HEALTH);
-            (Cause::Host(first.output), of_host(host, &own.collect::<Vec<_>>(), to_u64(on_host.len())))
+            (Cause::Host(first.output), host_problem(host, &own.collect::<Vec<_>>(), to_u64(on_host.len())))
         };
         let of_member = (is_silent_member && maintenance.is_none()).then(|| member_id(host));
         let explained_by = of_member.or_else(|| problem.as_ref().map(|problem| problem.id.clone()));
@@ -123,13 +123,13 @@ pub(super) fn find(view: &View, members: &[Member]) -> Result<Found, StateError>
         found.problems.extend(problem.map(|problem| Problem { since, ..problem }));
     }
     for service in services.0.values() {
-        found.problems.extend(of_service(service, view.instance_count(service.name)?));
+        found.problems.extend(service_problem(service, view.instance_count(service.name)?));
     }
     Ok(found)
 }
 
 /// Describes the maintenance that this check marks.
-fn of_maintenance(check: &Check<'_>) -> Problem {
+fn maintenance_problem(check: &Check<'_>) -> Problem {
     let host = check.node;
     let (name, id, text) = if check.service_id.is_empty() {
         (host, format!("maintenance/{host}"), format!("{host} is in maintenance"))
@@ -147,7 +147,7 @@ fn of_maintenance(check: &Check<'_>) -> Problem {
     }
 }
 
-fn of_host(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Problem> {
+fn host_problem(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Problem> {
     let silence = checks.iter().find(|check| check.id == SERF_HEALTH);
     let worst = match silence {
         Some(check) => check,
@@ -171,7 +171,7 @@ fn of_host(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Problem> 
     })
 }
 
-fn of_service(service: &Service<'_>, total: u64) -> Option<Problem> {
+fn service_problem(service: &Service<'_>, total: u64) -> Option<Problem> {
     let Service { name, failing } = service;
     let count = to_u64(failing.len());
     let is_down = count >= total;
@@ -235,7 +235,7 @@ pub(super) mod tests {
         pub(in crate::problems) service: &'a str,
         pub(in crate::problems) id: &'a str,
         /// The output, or the reason of a maintenance.
-        pub(in crate::problems) says: &'a str,
+        pub(in crate::problems) output: &'a str,
     }
 
     /// Creates a state with instances, given as host and service, and critical checks since this time.
@@ -247,9 +247,9 @@ pub(super) mod tests {
             let registration = Registration { service: Some(service), ..Registration::default() };
             commands.push(register(host, registration));
         }
-        for Failing { host, service, id, says } in critical {
+        for Failing { host, service, id, output } in critical {
             let status = CheckStatus::Critical;
-            let check = Check { id, service_id: service, output: says, notes: says, status, ..Check::default() };
+            let check = Check { id, service_id: service, output, notes: output, status, ..Check::default() };
             commands.push(register(host, Registration { checks: vec![check], ..Registration::default() }));
         }
         apply(&scratch, commands, since_ms);
@@ -279,14 +279,14 @@ pub(super) mod tests {
     }
 
     /// The id of a problem, its severity, and the numbers of instances that do not work and of all.
-    type Told = (String, Severity, u64, u64);
+    type ProblemRow = (String, Severity, u64, u64);
 
-    const NOTHING: [Told; 0] = [];
+    const NOTHING: [ProblemRow; 0] = [];
 
     /// `critical`: checks, given as host, id of the service and id of the check.
-    fn found<'c>(instances: &[(&str, &str)], critical: &[(&'c str, &'c str, &'c str)]) -> Vec<Told> {
+    fn found<'c>(instances: &[(&str, &str)], critical: &[(&'c str, &'c str, &'c str)]) -> Vec<ProblemRow> {
         let failing =
-            |(host, service, id): &(&'c str, &'c str, &'c str)| Failing { host, service, id, says: "refused" };
+            |(host, service, id): &(&'c str, &'c str, &'c str)| Failing { host, service, id, output: "refused" };
         let state = state(instances, &critical.iter().map(failing).collect::<Vec<_>>(), 0);
         let found = find(&state.store().view().unwrap(), &[]).unwrap();
         found.problems.into_iter().map(|problem| (problem.id, problem.severity, problem.count, problem.total)).collect()
@@ -303,7 +303,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_silent_host_is_one_problem_and_only_services_that_are_down_are_others() {
+    fn a_silent_host_is_one_problem_plus_one_per_service_that_is_down() {
         let services = [("a", "web"), ("a", "db"), ("b", "web")];
         let host = ("host/a".to_owned(), Severity::Warning, 2, 2);
         let db = ("service/db".to_owned(), Severity::Critical, 1, 1);

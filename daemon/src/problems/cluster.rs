@@ -1,6 +1,6 @@
 //! Members, backups and certificates that need an operator. The limits are those of the alerts in `grafana/alerts`.
 
-use crate::backup::{Done, Reported};
+use crate::backup::{BackupRun, LastReports};
 use crate::cluster::ca::Stage;
 use crate::cluster::identity::CertificateStatus;
 use crate::tls::CertInfo;
@@ -25,7 +25,7 @@ const CERTIFICATE_MS_MIN: u64 = 20 * HOUR_MS;
 /// As the alert KonsulCertExpiresSoon.
 const CERTIFICATE_CRITICAL_MS: u64 = 8 * HOUR_MS;
 /// As the alert KonsulAuthorityExpiring.
-const AUTHORITY_MS_MIN: u64 = 30 * DAY_MS;
+const CA_MS_MIN: u64 = 30 * DAY_MS;
 
 /// Returns the members that do not work, and the danger for the cluster. `maintained`: the hosts in maintenance, in lower case.
 /// `learners`: the ids of members that are not meant to vote.
@@ -112,9 +112,9 @@ pub(super) struct Times {
     pub(super) cluster_age_ms: u64,
 }
 
-pub(super) fn backups(reported: &Reported, times: Times) -> Vec<Problem> {
+pub(super) fn backups(reported: &LastReports, times: Times) -> Vec<Problem> {
     let Times { now_ms, cluster_age_ms } = times;
-    let age_ms = |done: Option<Done>| done.map_or(cluster_age_ms, |done| now_ms.saturating_sub(done.time_ms));
+    let age_ms = |done: Option<BackupRun>| done.map_or(cluster_age_ms, |done| now_ms.saturating_sub(done.time_ms));
     let found = |id: &str, reason, text| Problem::new(id.to_owned(), reason, Severity::Warning, text);
     // Its age would hide for a long time that later backups are missing.
     if reported.saved.is_some_and(|done| done.time_ms > now_ms + DAY_MS) {
@@ -141,7 +141,7 @@ pub(super) fn backups(reported: &Reported, times: Times) -> Vec<Problem> {
 
 /// The part of the notifier's record that concerns messages which wait for the receiver, the oldest first.
 #[derive(Debug, Deserialize)]
-struct Waiting {
+struct NotifierQueue {
     #[serde(default)]
     queue: Vec<Message>,
 }
@@ -154,7 +154,7 @@ struct Message {
 
 /// `record`: the value of the key [`konsul_api::kv::NOTIFICATIONS`]. The notifier itself reports a value that it cannot read.
 pub(super) fn messages(record: &[u8], now_ms: u64) -> Option<Problem> {
-    let Waiting { queue } = serde_json::from_slice(record).ok()?;
+    let NotifierQueue { queue } = serde_json::from_slice(record).ok()?;
     let first = queue.first().filter(|first| now_ms.saturating_sub(first.time) > MESSAGE_MS_MAX)?;
     let text = "the receiver of notifications does not accept them".to_owned();
     let found = Problem::new("notifications".to_owned(), Reason::NotificationsRefused, Severity::Warning, text);
@@ -165,18 +165,18 @@ pub(super) fn messages(record: &[u8], now_ms: u64) -> Option<Problem> {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Certificates {
     pub(super) own_ms: Option<u64>,
-    pub(super) authority_ms: Option<u64>,
+    pub(super) ca_ms: Option<u64>,
 }
 
 impl Certificates {
     pub(crate) fn of(status: &CertificateStatus) -> Certificates {
-        let stored = status.authority.as_ref().and_then(|authority| authority.stored().ok().flatten());
-        let authority_ms = stored.and_then(|stored| {
+        let stored = status.ca.as_ref().and_then(|ca| ca.stored().ok().flatten());
+        let ca_ms = stored.and_then(|stored| {
             let active = stored.record.generations().iter().find(|generation| generation.stage == Stage::Active)?;
             CertInfo::of(&active.certificate).ok().map(|facts| facts.validity.not_after_ms)
         });
         let own_ms = status.certificate().map(|own| own.facts.validity.not_after_ms);
-        Certificates { own_ms, authority_ms }
+        Certificates { own_ms, ca_ms }
     }
 
     /// `node`: the name of this node.
@@ -193,11 +193,11 @@ impl Certificates {
             let found = Problem::new(format!("certificate/{node}"), Reason::CertificateExpiring, severity, text);
             Problem { name: node.to_owned(), hosts: vec![node.to_owned()], ..found }
         });
-        let authority = left(self.authority_ms, AUTHORITY_MS_MIN).map(|left_ms| {
+        let ca = left(self.ca_ms, CA_MS_MIN).map(|left_ms| {
             let text = format!("the certificate authority of the cluster expires in {} days", left_ms / DAY_MS);
             Problem::new("authority".to_owned(), Reason::CaExpiring, Severity::Warning, text)
         });
-        own.into_iter().chain(authority).collect()
+        own.into_iter().chain(ca).collect()
     }
 }
 
@@ -231,7 +231,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_missing_member_is_a_problem_and_so_is_the_lost_reserve() {
+    fn a_missing_member_and_reduced_failure_tolerance_are_problems() {
         let none = BTreeSet::new();
         let found = |states: &[&str], left, has_leader| {
             members(&status(states, left, has_leader), &none, &BTreeSet::new(), NOW_MS)
@@ -252,7 +252,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn silent_learners_are_no_lost_reserve_unless_they_are_meant_to_vote() {
+    fn silent_learners_reduce_tolerance_only_if_meant_to_vote() {
         let mut status = status(&["alive", "alive", "alive", "down", "down"], 1, true);
         status.members.iter_mut().for_each(|member| member.voter = member.id <= 3);
         let count =
@@ -269,10 +269,10 @@ pub(super) mod tests {
 
     #[test]
     fn backups_are_overdue_after_the_times_of_the_alerts() {
-        let done = |days: u64| Some(Done { time_ms: NOW_MS - days * DAY_MS - 1, index: 1, bytes: 1, took_ms: 1 });
+        let done = |days: u64| Some(BackupRun { time_ms: NOW_MS - days * DAY_MS - 1, index: 1, bytes: 1, took_ms: 1 });
         let found = |saved, verified, age_days: u64| {
             let times = Times { now_ms: NOW_MS, cluster_age_ms: age_days * DAY_MS + 1 };
-            backups(&Reported { saved, verified, on_shelf: None }, times)
+            backups(&LastReports { saved, verified, in_destination: None }, times)
         };
         assert_eq!(texts(&found(None, None, 1)), [""; 0]);
         assert_eq!(texts(&found(None, None, 2)), ["the cluster has no backup"]);
@@ -280,7 +280,7 @@ pub(super) mod tests {
         assert_eq!(texts(&found(done(1), done(6), 9)), [""; 0]);
         assert_eq!(texts(&found(done(1), done(7), 9)), ["no backup was tested for a week"]);
         assert_eq!(texts(&found(done(1), None, 9)), ["no backup was tested for a week"]);
-        let ahead = Done { time_ms: NOW_MS + 400 * DAY_MS, index: 1, bytes: 1, took_ms: 1 };
+        let ahead = BackupRun { time_ms: NOW_MS + 400 * DAY_MS, index: 1, bytes: 1, took_ms: 1 };
         let future = "the last backup has a time in the future; save one with the correct time";
         assert_eq!(texts(&found(Some(ahead), Some(ahead), 9)), [future]);
     }
@@ -303,13 +303,13 @@ pub(super) mod tests {
     #[test]
     fn a_certificate_that_was_not_renewed_is_a_problem() {
         let found = |hours: u64, days: u64| {
-            let (own_ms, authority_ms) = (Some(NOW_MS + hours * HOUR_MS), Some(NOW_MS + days * DAY_MS));
-            Certificates { own_ms, authority_ms }.problems("n1", NOW_MS)
+            let (own_ms, ca_ms) = (Some(NOW_MS + hours * HOUR_MS), Some(NOW_MS + days * DAY_MS));
+            Certificates { own_ms, ca_ms }.problems("n1", NOW_MS)
         };
         assert_eq!(texts(&found(24, 30)), [""; 0]);
         let both = found(7, 29);
-        let authority = "the certificate authority of the cluster expires in 29 days";
-        assert_eq!(texts(&both), ["the certificate of n1 expires in 7 hours", authority]);
+        let ca = "the certificate authority of the cluster expires in 29 days";
+        assert_eq!(texts(&both), ["the certificate of n1 expires in 7 hours", ca]);
         assert_eq!((both[0].severity, both[1].severity), (Severity::Critical, Severity::Warning));
         assert_eq!(texts(&found(0, 40)), ["the certificate of n1 has expired"]);
     }

@@ -1,26 +1,25 @@
 //! Decides what fails now. Knows nothing about: HTTP.
 //!
 //! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, `disks` a lack
-//! of space or speed, `settings` hosts with a wrong configuration, and `split` a second cluster after a recovery. `answer` says which one
+//! of space or speed, `settings` hosts with a wrong configuration, and `split` a second cluster after a recovery. `summary` says which one
 //! explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All are pure functions,
 //! except that `two_voters` keeps a record. Their limits are those of the alerts in `grafana/alerts`.
 
-mod answer;
 mod backups;
 mod catalog;
 mod cluster;
 mod disks;
 mod settings;
 mod split;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod two_voters;
 
-use crate::acl::{Guard, Sight, shown_mode};
-use crate::backup::{Done, Reported, failures};
+use crate::acl::{Guard, Visibility, api_mode};
+use crate::backup::{BackupRun, LastReports, failures};
 use crate::cluster::datacenter::MemberDatacenter;
 use crate::raft::MemberFault;
-use answer::{Answer, Gaps, SERVICES};
 use cluster::Times;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
 use konsul_api::kv::NOTIFICATIONS;
@@ -28,6 +27,7 @@ use konsul_api::number::to_u64;
 use konsul_api::problems::{ClusterSummary, HiddenScope, Problem, ProblemKind, Problems, Reason};
 use konsul_state::{Level, Resource, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
+use summary::{Gaps, SERVICES, Summary};
 
 pub(crate) use cluster::Certificates;
 pub(crate) use two_voters::record_two_voters;
@@ -54,19 +54,24 @@ pub(crate) struct Facts {
 }
 
 /// Returns the problems that the client may see. The caller adds the newest changes of keys.
-pub(crate) fn answer(view: &View, guard: &Guard, facts: &Facts, reported: &Reported) -> Result<Problems, StateError> {
+pub(crate) fn visible_problems(
+    view: &View,
+    guard: &Guard,
+    facts: &Facts,
+    reported: &LastReports,
+) -> Result<Problems, StateError> {
     let Facts { status, datacenter, now_ms, .. } = facts;
-    let mut found = everything(view, facts, reported)?;
+    let mut found = all_problems(view, facts, reported)?;
     let is_operator = guard.require(Resource::Operator, b"", Level::Read).is_ok();
     if !is_operator {
-        found = found.into_iter().filter_map(|problem| shown(problem, guard)).collect();
-        guard.hide();
+        found = found.into_iter().filter_map(|problem| redacted(problem, guard)).collect();
+        guard.mark_filtered();
     }
     let gaps = Gaps { hidden: if is_operator { Vec::new() } else { hidden(guard) }, unknown: unknown(status) };
-    let Answer { headline, mut problems, planned } = Answer::of(found, &gaps, *now_ms);
+    let Summary { headline, mut problems, planned } = Summary::of(found, &gaps, *now_ms);
     let count = to_u64(problems.len());
     problems.truncate(facts.problems_max);
-    let time = |done: Option<Done>| done.filter(|_| is_operator).map(|done| done.time_ms);
+    let time = |done: Option<BackupRun>| done.filter(|_| is_operator).map(|done| done.time_ms);
     let is_working = |member: &&Member| member.state == Some(MemberState::Alive);
     let cluster = ClusterSummary {
         id: is_operator.then(|| status.cluster_id.clone()),
@@ -77,7 +82,7 @@ pub(crate) fn answer(view: &View, guard: &Guard, facts: &Facts, reported: &Repor
         leader: status.leader.as_ref().filter(|_| is_operator).map(|leader| leader.name.clone()),
         last_backup: time(reported.saved),
         last_backup_test: time(reported.verified),
-        acl: shown_mode(view.acl_mode()?),
+        acl: api_mode(view.acl_mode()?),
     };
     let Gaps { hidden, unknown } = gaps;
     Ok(Problems { headline, count, problems, planned, hidden, unknown, cluster, changes: Vec::new() })
@@ -85,12 +90,12 @@ pub(crate) fn answer(view: &View, guard: &Guard, facts: &Facts, reported: &Repor
 
 /// Returns the reason of each problem that an operator sees.
 pub(crate) fn reasons(view: &View, facts: &Facts) -> Result<Vec<Reason>, StateError> {
-    let found = everything(view, facts, &Reported::of(view)?)?;
-    let Answer { problems, .. } = Answer::of(found, &Gaps::default(), facts.now_ms);
+    let found = all_problems(view, facts, &LastReports::of(view)?)?;
+    let Summary { problems, .. } = Summary::of(found, &Gaps::default(), facts.now_ms);
     Ok(problems.iter().filter_map(|problem| problem.reason).collect())
 }
 
-fn everything(view: &View, facts: &Facts, reported: &Reported) -> Result<Vec<Problem>, StateError> {
+fn all_problems(view: &View, facts: &Facts, reported: &LastReports) -> Result<Vec<Problem>, StateError> {
     let Facts { status, certificates, now_ms, .. } = facts;
     let catalog = catalog::find(view, &status.members)?;
     let times = Times { now_ms: *now_ms, cluster_age_ms: view.times()?.cluster_ms };
@@ -112,7 +117,7 @@ fn everything(view: &View, facts: &Facts, reported: &Reported) -> Result<Vec<Pro
 }
 
 /// Returns the part of a problem that a client may see without the permission to read everything about the cluster.
-fn shown(mut problem: Problem, guard: &Guard) -> Option<Problem> {
+fn redacted(mut problem: Problem, guard: &Guard) -> Option<Problem> {
     match problem.kind {
         ProblemKind::Service if guard.shows_service(&problem.name) => {
             // The output is that of the first host.
@@ -142,10 +147,10 @@ fn shown(mut problem: Problem, guard: &Guard) -> Option<Problem> {
 /// Lists what a client may not see without the permission to read everything about the cluster.
 fn hidden(guard: &Guard) -> Vec<HiddenScope> {
     let of = |resource, all: &str| {
-        let what = match guard.sight(resource) {
-            Sight::Everything => return None,
-            Sight::Part => format!("some {all}"),
-            Sight::Nothing => all.to_owned(),
+        let what = match guard.visibility(resource) {
+            Visibility::Everything => return None,
+            Visibility::Part => format!("some {all}"),
+            Visibility::Nothing => all.to_owned(),
         };
         Some(HiddenScope { what, right: format!("{}:read", resource.word()) })
     };

@@ -17,7 +17,7 @@ pub(super) fn ignored_files(view: &View) -> Result<Vec<Problem>, StateError> {
             cause: row.value.output.lines().next().unwrap_or_default().to_owned(),
             ..Explanation::default()
         };
-        let problem = of_host(
+        let problem = host_problem(
             host,
             DEFINITIONS_CHECK,
             Reason::DefinitionsIgnored,
@@ -38,7 +38,7 @@ pub(super) fn other_datacenters(members: &[MemberDatacenter]) -> Vec<Problem> {
             cause: "DNS names, ?dc= and policies have another meaning on this server".to_owned(),
             ..Explanation::default()
         },
-        ..of_host(
+        ..host_problem(
             member,
             "datacenter",
             Reason::DatacenterDiffers,
@@ -48,7 +48,7 @@ pub(super) fn other_datacenters(members: &[MemberDatacenter]) -> Vec<Problem> {
     members.iter().filter(|member| member.name != *usual).map(problem).collect()
 }
 
-fn of_host(host: &str, subject: &str, reason: Reason, text: String) -> Problem {
+fn host_problem(host: &str, subject: &str, reason: Reason, text: String) -> Problem {
     Problem {
         name: host.to_owned(),
         hosts: vec![host.to_owned()],
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_most_members_counts_and_in_a_tie_that_of_the_oldest() {
+    fn the_datacenter_of_the_majority_wins_and_the_oldest_member_breaks_ties() {
         let table: [(&[&str], &[&str]); 4] = [
             (&[], &[]),
             (&["eu1", "eu1", "eu1"], &[]),

@@ -36,7 +36,7 @@ struct Situation<'a> {
     reads: Option<&'a [(&'a str, &'a str)]>,
 }
 
-const WELL: Situation<'_> = Situation {
+const HEALTHY: Situation<'_> = Situation {
     about: "everything works",
     members: &ALIVE,
     may_fail: 1,
@@ -51,18 +51,18 @@ const WELL: Situation<'_> = Situation {
 };
 
 fn failing<'a>(host: &'a str, service: &'a str) -> Failing<'a> {
-    Failing { host, service, id: service, says: REFUSED }
+    Failing { host, service, id: service, output: REFUSED }
 }
 
 fn silent(host: &str) -> Failing<'_> {
-    Failing { host, service: "", id: "serfHealth", says: "Agent not live or unreachable" }
+    Failing { host, service: "", id: "serfHealth", output: "Agent not live or unreachable" }
 }
 
 fn maintained(host: &str) -> Failing<'_> {
-    Failing { host, service: "", id: "_node_maintenance", says: "new kernel" }
+    Failing { host, service: "", id: "_node_maintenance", output: "new kernel" }
 }
 
-fn answer_to(situation: &Situation<'_>) -> Problems {
+fn response_to(situation: &Situation<'_>) -> Problems {
     let Situation { members, may_fail, has_leader, instances, failing, .. } = *situation;
     let since_ms = NOW_MS - situation.lasts_ms;
     let state = state(instances, failing, since_ms);
@@ -71,7 +71,7 @@ fn answer_to(situation: &Situation<'_>) -> Problems {
         put(&state, NOTIFICATIONS, record.to_string().as_bytes());
     }
     let view = state.store().view().unwrap();
-    let guard = situation.reads.map_or(Guard::OPEN, |reads| {
+    let guard = situation.reads.map_or(Guard::ALLOW_ALL, |reads| {
         let rule = |(resource, name): &(&str, &str)| AgentRule {
             resource: (*resource).to_owned(),
             name: (*name).to_owned(),
@@ -79,22 +79,22 @@ fn answer_to(situation: &Situation<'_>) -> Problems {
             level: "read".to_owned(),
         };
         let rules = reads.iter().map(rule).collect();
-        Guard::from_agent_rights(&AgentPermissions { rules, ..AgentPermissions::default() })
+        Guard::from_agent_permissions(&AgentPermissions { rules, ..AgentPermissions::default() })
     });
     let facts = Facts {
         status: status(members, may_fail, has_leader),
         disks: BTreeMap::new(),
         full_state: None,
-        certificates: Certificates { own_ms: Some(NOW_MS + situation.certificate_left_ms), authority_ms: None },
+        certificates: Certificates { own_ms: Some(NOW_MS + situation.certificate_left_ms), ca_ms: None },
         learners: BTreeSet::new(),
         datacenter: "dc1".to_owned(),
         datacenters: Vec::new(),
         now_ms: NOW_MS,
         problems_max: PROBLEMS_MAX,
     };
-    let done = Some(Done { time_ms: NOW_MS - situation.backup_age_ms, index: 1, bytes: 1, took_ms: 1 });
-    let reported = Reported { saved: done, verified: done, on_shelf: None };
-    answer(&view, &guard, &facts, &reported).unwrap()
+    let done = Some(BackupRun { time_ms: NOW_MS - situation.backup_age_ms, index: 1, bytes: 1, took_ms: 1 });
+    let reported = LastReports { saved: done, verified: done, in_destination: None };
+    visible_problems(&view, &guard, &facts, &reported).unwrap()
 }
 
 #[test]
@@ -105,57 +105,67 @@ fn everyday_situations_have_the_answers_of_the_golden_file() {
     let everything = [failing("n1", "web"), failing("n2", "web"), failing("n3", "web")];
     let (services, hosts) = (("service", ""), ("node", ""));
     let situations = [
-        WELL,
-        Situation { about: "a member is off", members: &ONE_DOWN, may_fail: 0, ..WELL },
+        HEALTHY,
+        Situation { about: "a member is off", members: &ONE_DOWN, may_fail: 0, ..HEALTHY },
         Situation {
             about: "a member with many services is off",
             members: &ONE_DOWN,
             may_fail: 0,
             instances: &many,
             failing: &[silent("n3")],
-            ..WELL
+            ..HEALTHY
         },
-        Situation { about: "the leader is off", members: &["alive", "alive", "down"], has_leader: false, ..WELL },
-        Situation { about: "a majority is off", members: &["alive", "down", "down"], has_leader: false, ..WELL },
-        Situation { about: "an agent is off", instances: &[("a7", "db")], failing: &[silent("a7")], ..WELL },
-        Situation { about: "a host is in maintenance", failing: &[maintained("n3")], ..WELL },
+        Situation { about: "the leader is off", members: &["alive", "alive", "down"], has_leader: false, ..HEALTHY },
+        Situation { about: "a majority is off", members: &["alive", "down", "down"], has_leader: false, ..HEALTHY },
+        Situation { about: "an agent is off", instances: &[("a7", "db")], failing: &[silent("a7")], ..HEALTHY },
+        Situation { about: "a host is in maintenance", failing: &[maintained("n3")], ..HEALTHY },
         Situation {
             about: "a maintenance stops a service",
             instances: &only_on_n3,
             failing: &[maintained("n3")],
-            ..WELL
+            ..HEALTHY
         },
-        Situation { about: "a maintenance was forgotten", failing: &[maintained("n3")], lasts_ms: 3 * DAY_MS, ..WELL },
-        Situation { about: "an instance fails", failing: &everything[..1], ..WELL },
-        Situation { about: "all instances fail", failing: &everything, ..WELL },
+        Situation {
+            about: "a maintenance was forgotten",
+            failing: &[maintained("n3")],
+            lasts_ms: 3 * DAY_MS,
+            ..HEALTHY
+        },
+        Situation { about: "an instance fails", failing: &everything[..1], ..HEALTHY },
+        Situation { about: "all instances fail", failing: &everything, ..HEALTHY },
         Situation {
             about: "two services fail, and one on a host that is off",
             instances: &[("n1", "web"), ("n1", "db"), ("a7", "mail")],
             failing: &[failing("n1", "web"), failing("n1", "db"), silent("a7")],
-            ..WELL
+            ..HEALTHY
         },
         Situation {
             about: "a check of a host fails",
-            failing: &[Failing { host: "n2", service: "", id: "disk", says: "DISK CRITICAL\n/var is full" }],
-            ..WELL
+            failing: &[Failing { host: "n2", service: "", id: "disk", output: "DISK CRITICAL\n/var is full" }],
+            ..HEALTHY
         },
         Situation {
             about: "a name that a shell would misunderstand",
             instances: &[("n1", "a;reboot")],
             failing: &[failing("n1", "a;reboot")],
-            ..WELL
+            ..HEALTHY
         },
-        Situation { about: "no backup for three days", backup_age_ms: 3 * DAY_MS, ..WELL },
-        Situation { about: "a certificate was not renewed", certificate_left_ms: 7 * HOUR_MS, ..WELL },
-        Situation { about: "a webhook is dead", message_age_ms: Some(HOUR_MS), ..WELL },
-        Situation { about: "a visitor without access", failing: &everything, reads: Some(&[("key", "app/")]), ..WELL },
-        Situation { about: "a visitor who sees some services", reads: Some(&[("service", "shop"), hosts]), ..WELL },
-        Situation { about: "a visitor who sees services", failing: &everything, reads: Some(&[services]), ..WELL },
-        Situation { about: "a visitor who sees services and hosts", reads: Some(&[services, hosts]), ..WELL },
+        Situation { about: "no backup for three days", backup_age_ms: 3 * DAY_MS, ..HEALTHY },
+        Situation { about: "a certificate was not renewed", certificate_left_ms: 7 * HOUR_MS, ..HEALTHY },
+        Situation { about: "a webhook is dead", message_age_ms: Some(HOUR_MS), ..HEALTHY },
+        Situation {
+            about: "a visitor without access",
+            failing: &everything,
+            reads: Some(&[("key", "app/")]),
+            ..HEALTHY
+        },
+        Situation { about: "a visitor who sees some services", reads: Some(&[("service", "shop"), hosts]), ..HEALTHY },
+        Situation { about: "a visitor who sees services", failing: &everything, reads: Some(&[services]), ..HEALTHY },
+        Situation { about: "a visitor who sees services and hosts", reads: Some(&[services, hosts]), ..HEALTHY },
     ];
     let found: Vec<String> = situations
         .iter()
-        .map(|situation| serde_json::json!({ "about": situation.about, "answer": answer_to(situation) }).to_string())
+        .map(|situation| serde_json::json!({ "about": situation.about, "answer": response_to(situation) }).to_string())
         .collect();
     let found = format!("{}\n", found.join("\n"));
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("api/testdata/problems.jsonl");

@@ -3,7 +3,7 @@
 //! The host sends an empty line, which HTTP allows between two requests, and the server confirms it with status 102. This takes far less
 //! time than another request.
 
-use super::reach::SILENCE_MAX;
+use super::reach::CONTACT_TIMEOUT;
 use super::{Body, since_boot};
 use hyper::Request;
 use hyper::client::conn::TrySendError;
@@ -22,16 +22,16 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 /// The host shows that it is alive after this time.
-const ALIVE_EVERY: Duration = Duration::from_secs(2);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Hosts show it at the next multiple of this time. So a server hears many of them in succession, which takes less time for each: the code
 /// and its data are still in the caches.
-const TOGETHER: Duration = Duration::from_millis(500);
+const ALIGNMENT_PERIOD: Duration = Duration::from_millis(500);
 /// The server confirms it within this time.
-const CONFIRMED_WITHIN: Duration = Duration::from_millis(1_750);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1_750);
 
 pub(super) struct Connection {
     pub(super) requests: SendRequest<Body>,
-    pub(super) line: Line,
+    pub(super) stream: HeartbeatStream,
 }
 
 /// The reason why a request has no response.
@@ -56,7 +56,7 @@ impl From<TrySendError<Request<Body>>> for SendFailure {
 }
 
 /// The reason why heartbeats are no longer confirmed.
-pub(super) enum Silence {
+pub(super) enum SilenceCause {
     Server,
     /// This host was paused. The server may be well.
     OwnPause,
@@ -69,35 +69,35 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
 
 /// The stream of a connection, which the HTTP library uses, too. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Line(Arc<Mutex<dyn Duplex>>);
+pub(super) struct HeartbeatStream(Arc<Mutex<dyn Duplex>>);
 
-impl Line {
-    pub(super) fn new(stream: impl Duplex + 'static) -> Line {
-        Line(Arc::new(Mutex::new(stream)))
+impl HeartbeatStream {
+    pub(super) fn new(stream: impl Duplex + 'static) -> HeartbeatStream {
+        HeartbeatStream(Arc::new(Mutex::new(stream)))
     }
 
     /// Shows the server that this host is alive as long as `request` waits, and calls `heard` each time the server confirms it. Returns if the
     /// server is silent, or cannot have heard this host because it was paused.
-    pub(super) fn until_silent<H: Fn()>(
+    pub(super) fn send_heartbeats<H: Fn()>(
         self,
         request: &mut Request<Body>,
         heard: H,
-    ) -> impl Future<Output = Silence> + use<H> {
+    ) -> impl Future<Output = SilenceCause> + use<H> {
         let confirmed = Arc::new(Notify::new());
         let confirm = Arc::clone(&confirmed);
         on_informational(request, move |_| confirm.notify_one());
         async move {
             loop {
                 let began = since_boot();
-                let was_paused = || since_boot() - began > SILENCE_MAX;
-                sleep(until_together()).await;
+                let was_paused = || since_boot() - began > CONTACT_TIMEOUT;
+                sleep(next_heartbeat_delay()).await;
                 if was_paused() {
-                    return Silence::OwnPause;
+                    return SilenceCause::OwnPause;
                 }
                 // If the connection has ended, the library returns an error for the request.
                 drop(self.send(b"\r\n").await);
-                if timeout(CONFIRMED_WITHIN, confirmed.notified()).await.is_err() || was_paused() {
-                    return if was_paused() { Silence::OwnPause } else { Silence::Server };
+                if timeout(HEARTBEAT_TIMEOUT, confirmed.notified()).await.is_err() || was_paused() {
+                    return if was_paused() { SilenceCause::OwnPause } else { SilenceCause::Server };
                 }
                 heard();
             }
@@ -120,19 +120,19 @@ impl Line {
 }
 
 /// Returns the time until this host shows the next time that it is alive.
-fn until_together() -> Duration {
-    let due = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + ALIVE_EVERY;
+fn next_heartbeat_delay() -> Duration {
+    let due = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + HEARTBEAT_INTERVAL;
     let early = Duration::from_micros(u64::from(due.subsec_micros()) % 500_000);
-    ALIVE_EVERY + TOGETHER - early
+    HEARTBEAT_INTERVAL + ALIGNMENT_PERIOD - early
 }
 
-impl AsyncRead for Line {
+impl AsyncRead for HeartbeatStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut &mut *lock(&self.0)).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Line {
+impl AsyncWrite for HeartbeatStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut &mut *lock(&self.0)).poll_write(cx, bytes)
     }

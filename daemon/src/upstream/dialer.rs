@@ -1,7 +1,7 @@
 //! Opens connections to one server.
 
-use super::CONNECT_MAX;
-use super::connection::{Connection, Line};
+use super::CONNECT_TIMEOUT;
+use super::connection::{Connection, HeartbeatStream};
 use crate::tls::{AgentProtocol, AgentTls};
 use hyper::client::conn::http1;
 use hyper::rt::Executor;
@@ -18,7 +18,7 @@ use tokio_util::task::TaskTracker;
 /// A connection is lost if the server acknowledges no data for this time.
 const SILENCE_MS_MAX: u32 = 4_000;
 /// The server has to confirm an idle connection after this time, and then once per second.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
+const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(2);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the tasks of a connection until they end or `stop` is cancelled.
@@ -45,17 +45,17 @@ pub(super) struct Dialer {
 impl Dialer {
     /// Opens a connection with HTTP/1.1 within this time.
     pub(super) async fn connect(&self, limit: Duration) -> io::Result<Connection> {
-        let line = Line::new(self.handshake(AgentProtocol::Http1, limit).await?);
-        let (requests, connection) = http1::handshake(TokioIo::new(line.clone())).await.map_err(io::Error::other)?;
+        let stream = HeartbeatStream::new(self.handshake(AgentProtocol::Http1, limit).await?);
+        let (requests, connection) = http1::handshake(TokioIo::new(stream.clone())).await.map_err(io::Error::other)?;
         self.tasks.execute(connection);
-        Ok(Connection { requests, line })
+        Ok(Connection { requests, stream })
     }
 
     pub(super) async fn handshake(&self, protocol: AgentProtocol, limit: Duration) -> io::Result<TlsStream<TcpStream>> {
         // On the heap, because the state of TLS is large.
         let connected = Box::pin(async {
             // The kernel of the server accepts at once, however busy the server is.
-            let stream = timeout(CONNECT_MAX, TcpStream::connect(&self.server)).await??;
+            let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.server)).await??;
             set_options(&stream)?;
             self.tls.connect(stream.peer_addr()?.ip(), stream, self.pin, protocol).await
         });
@@ -67,7 +67,7 @@ impl Dialer {
 fn set_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE_TIME)?;
     sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_user_timeout(stream, SILENCE_MS_MAX)?;
     Ok(())

@@ -4,7 +4,7 @@ use konsul_state::Index;
 use std::time::{Duration, Instant};
 
 /// A server with a leader catches up within this time. If its state is still lower then, the cluster was recovered from an older state.
-const CATCH_UP_MAX: Duration = Duration::from_secs(10);
+const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The origin of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,8 @@ impl Freshness {
     /// Returns whether this response comes from an earlier state than one that was received before it.
     pub fn is_behind(&self, known: &Freshness) -> bool {
         let is_lower = self.state.zip(known.state).is_some_and(|(own, known)| own < known);
-        let is_recovered = self.has_leader && self.received.saturating_duration_since(known.received) > CATCH_UP_MAX;
+        let is_recovered =
+            self.has_leader && self.received.saturating_duration_since(known.received) > CATCH_UP_TIME_MAX;
         is_lower && !is_recovered
     }
 }
@@ -50,13 +51,13 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn the_age_counts_from_the_leader() {
+    fn the_age_includes_the_lag_behind_the_leader() {
         let received = Instant::now();
-        let answer = Freshness { state: None, has_leader: false, lag: 15 * SECOND, received };
+        let response = Freshness { state: None, has_leader: false, lag: 15 * SECOND, received };
         let now = received + 4 * SECOND;
-        assert_eq!(answer.age(now), 19 * SECOND);
+        assert_eq!(response.age(now), 19 * SECOND);
         for (silence, expected) in [(None, 19), (Some(12), 19), (Some(3), 3)] {
-            assert_eq!(answer.followed(now, silence.map(Duration::from_secs)).age(now), expected * SECOND);
+            assert_eq!(response.followed(now, silence.map(Duration::from_secs)).age(now), expected * SECOND);
         }
     }
 
@@ -72,8 +73,8 @@ mod tests {
             (None, false, 1, false),
         ] {
             let received = known.received + later_s * SECOND;
-            let answer = Freshness { state: state.map(Index::new), has_leader, received, ..known };
-            assert_eq!(answer.is_behind(&known), expected, "{answer:?}");
+            let response = Freshness { state: state.map(Index::new), has_leader, received, ..known };
+            assert_eq!(response.is_behind(&known), expected, "{response:?}");
         }
     }
 }

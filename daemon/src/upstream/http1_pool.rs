@@ -2,7 +2,7 @@
 
 use super::connection::SendFailure;
 use super::dialer::Dialer;
-use super::{Body, CONNECT_MAX, since_boot};
+use super::{Body, CONNECT_TIMEOUT, since_boot};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper::{Request, Response};
@@ -62,7 +62,7 @@ impl Http1Pool {
         if let Some(idle) = self.take() {
             return Some(idle);
         }
-        let connected = self.dialer.connect(CONNECT_MAX).await;
+        let connected = self.dialer.connect(CONNECT_TIMEOUT).await;
         // The requests behind this one need not wait for the same failure.
         connected.inspect_err(|_| handshakes.close()).ok().map(|connection| connection.requests)
     }

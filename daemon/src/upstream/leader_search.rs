@@ -3,7 +3,7 @@
 //! This host stays with its server until another one has shown that it has a leader. Each change of the server repeats all
 //! blocking queries, which would delay the election.
 
-use super::{Connection, RECONNECT_MAX, Upstream, leader_request, whole};
+use super::{Connection, RECONNECT_TIMEOUT, Upstream, leader_request, read_whole};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -13,8 +13,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// Pause between two requests to a server. They use the same connection. The pause doubles while the server does not answer.
-const PAUSE_MIN: Duration = Duration::from_millis(1_500);
-const PAUSE_MAX: Duration = Duration::from_secs(8);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1_500);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(8);
 
 /// Returns whether a server has refused a request because it has no leader.
 pub fn lacks_leader(response: &Response<Bytes>) -> bool {
@@ -30,15 +30,16 @@ impl Upstream {
     pub async fn seek_leader(self) {
         let known = || {
             let state = self.state();
-            (state.heard.with_leader, BTreeSet::from_iter(state.servers.all()))
+            (state.last_contact.with_leader, BTreeSet::from_iter(state.servers.all()))
         };
         loop {
             self.shared.leader_lost.notified().await;
             let before = known();
-            let mut searches: FuturesUnordered<_> = before.1.iter().map(|server| self.until_better(server)).collect();
+            let mut searches: FuturesUnordered<_> =
+                before.1.iter().map(|server| self.until_has_leader(server)).collect();
             let outdated = async {
                 while known() == before {
-                    sleep(PAUSE_MIN).await;
+                    sleep(POLL_INTERVAL_MIN).await;
                 }
             };
             tokio::select! {
@@ -53,17 +54,17 @@ impl Upstream {
     }
 
     /// Returns this server as soon as it has a leader while the one in use has none.
-    async fn until_better<'s>(&self, server: &'s str) -> &'s str {
-        let mut pause = PAUSE_MIN;
+    async fn until_has_leader<'s>(&self, server: &'s str) -> &'s str {
+        let mut pause = POLL_INTERVAL_MIN;
         let mut connection = None;
         loop {
             if self.server().as_deref() != Some(server) {
-                let answer = timeout(RECONNECT_MAX, Box::pin(self.has_leader(server, &mut connection))).await;
-                match answer.ok().flatten() {
+                let response = timeout(RECONNECT_TIMEOUT, Box::pin(self.has_leader(server, &mut connection))).await;
+                match response.ok().flatten() {
                     // After an election, all servers have the leader.
-                    Some(true) if !Box::pin(self.uses_leader()).await => return server,
-                    Some(_) => pause = PAUSE_MIN,
-                    None => pause = (pause * 2).min(PAUSE_MAX),
+                    Some(true) if !Box::pin(self.current_has_leader()).await => return server,
+                    Some(_) => pause = POLL_INTERVAL_MIN,
+                    None => pause = (pause * 2).min(POLL_INTERVAL_MAX),
                 }
             }
             sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
@@ -74,21 +75,21 @@ impl Upstream {
     pub(super) async fn has_leader(&self, server: &str, kept: &mut Option<Connection>) -> Option<bool> {
         let mut connection = match kept.take() {
             Some(connection) => connection,
-            None => self.dialer(server).connect(RECONNECT_MAX).await.ok()?,
+            None => self.dialer(server).connect(RECONNECT_TIMEOUT).await.ok()?,
         };
         connection.requests.ready().await.ok()?;
         let response = connection.requests.send_request(leader_request()).await;
-        let response = whole(response.ok()?).await.ok()?;
+        let response = read_whole(response.ok()?).await.ok()?;
         *kept = Some(connection);
         Some(names_leader(&response))
     }
 
     /// Returns whether the server in use has a leader.
-    async fn uses_leader(&self) -> bool {
-        let answer = timeout(PAUSE_MIN, async {
+    async fn current_has_leader(&self) -> bool {
+        let reply = timeout(POLL_INTERVAL_MIN, async {
             let response = self.watching().send(leader_request()).await;
-            whole(response.ok()?).await.ok()
+            read_whole(response.ok()?).await.ok()
         });
-        answer.await.ok().flatten().is_some_and(|response| names_leader(&response))
+        reply.await.ok().flatten().is_some_and(|response| names_leader(&response))
     }
 }

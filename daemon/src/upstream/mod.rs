@@ -7,7 +7,7 @@ mod connection;
 mod dialer;
 mod freshness;
 mod http1_pool;
-mod last_answers;
+mod last_responses;
 mod leader_search;
 mod link;
 mod nearness;
@@ -17,7 +17,7 @@ mod servers;
 use crate::telemetry::chain;
 use crate::tls::AgentTls;
 use bytes::Bytes;
-use connection::{Connection, SendFailure, Silence};
+use connection::{Connection, SendFailure, SilenceCause};
 pub use dialer::ConnectionTasks;
 use dialer::Dialer;
 pub use freshness::Freshness;
@@ -29,11 +29,11 @@ use hyper::http::uri::InvalidUri;
 use hyper::{Method, Request, Response};
 use konsul_api::sync::lock;
 use konsul_state::Index;
-pub use last_answers::LastAnswers;
+pub use last_responses::LastResponses;
 pub use leader_search::lacks_leader;
 pub use link::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, limit_unsent};
 use link::{Link, Transport};
-use reach::Heard;
+use reach::LastContact;
 pub use reach::Reach;
 use rustix::time::{ClockId, clock_gettime};
 use servers::Servers;
@@ -50,18 +50,18 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 pub type Body = Either<Full<Bytes>, Incoming>;
 
 /// Time limit for a connection to one server, including the TLS handshake.
-const CONNECT_MAX: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for a connection after all servers have failed. Handshakes are slow if many hosts connect, and abandoning and
 /// repeating them would make that worse.
-const RECONNECT_MAX: Duration = Duration::from_secs(4);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Pause before a waiting request tries all servers again.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long connections stay open after a pause of this host.
-const RESUME_GRACE: Duration = Duration::from_secs(2);
+const RESUME_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// How often a request is sent that servers have not processed.
 const TRIES_MAX: usize = 4;
 /// Requests of this host itself that are sent at the same time.
-const OWN_MAX: usize = 64;
+const OWN_REQUESTS_MAX: usize = 64;
 /// The only write that may be processed twice.
 pub const RENEW_SESSION: &str = "/v1/session/renew/";
 
@@ -84,7 +84,7 @@ pub enum UpstreamError {
 pub struct Upstream {
     shared: Arc<Shared>,
     /// How long a request waits for a server.
-    hold: Duration,
+    server_wait: Duration,
     /// Whether the requests wait for a change. They have a limit of their own, and their failure does not change the server.
     is_watching: bool,
 }
@@ -97,11 +97,11 @@ struct Shared {
     /// Owns the tasks of the connections.
     tasks: TaskTracker,
     state: Mutex<State>,
-    own: Semaphore,
+    own_permits: Semaphore,
     /// Runs the link.
     runtime: Handle,
     /// Set as soon as a server has confirmed that this host is no copy of another one.
-    no_copy: OnceCell<()>,
+    confirmed_original: OnceCell<()>,
     /// Signals that the server in use has no leader.
     leader_lost: Notify,
     /// Signals that this host has changed to a server that has one.
@@ -119,27 +119,27 @@ struct State {
     /// For each server: cancelled when it is given up, which ends its connections.
     given_up: HashMap<String, CancellationToken>,
     /// Cancelled when this host uses another server. The former one may have lost its contact to the cluster, and never notice a change.
-    moved: CancellationToken,
+    switched: CancellationToken,
     /// When servers last answered, in the time of [`since_boot`].
-    heard: Heard,
+    last_contact: LastContact,
     /// The index of the newest change that took permissions from clients, as far as servers have reported it.
     revoked: Index,
     /// Identifies the permissions of clients without a token; `None`: the server does not report them.
-    dns_rights: Option<u64>,
+    dns_acl_version: Option<u64>,
     /// Whether the last attempt to connect failed at every server, and none has answered since.
     is_unconnected: bool,
 }
 
 impl State {
     /// Ends the blocking queries at the former server. Its connections close when their other requests are complete.
-    fn move_on(&mut self) {
+    fn switch_server(&mut self) {
         (self.heartbeats, self.link) = (None, None);
-        std::mem::take(&mut self.moved).cancel();
+        std::mem::take(&mut self.switched).cancel();
     }
 
     /// Records that a server with a leader answers, and closes the idle connections.
     fn confirm(&mut self, now: Duration) {
-        self.heard.with_leader = Some(now);
+        self.last_contact.with_leader = Some(now);
         self.is_unconnected = false;
         if let Some(Transport::Http1(connections)) = self.link.as_ref().map(|link| &link.transport) {
             connections.close_idle(now);
@@ -152,12 +152,12 @@ impl State {
     }
 
     fn connect_timeout(&self) -> Duration {
-        if self.is_unconnected { RECONNECT_MAX } else { CONNECT_MAX }
+        if self.is_unconnected { RECONNECT_TIMEOUT } else { CONNECT_TIMEOUT }
     }
 
     fn leave(&mut self, server: &str) {
         if self.servers.leave(server) {
-            self.move_on();
+            self.switch_server();
         }
     }
 
@@ -167,7 +167,7 @@ impl State {
         self.servers.prefer(servers);
         let has_changed = self.servers.current() != before.as_deref();
         if has_changed {
-            self.move_on();
+            self.switch_server();
         }
         has_changed
     }
@@ -191,29 +191,29 @@ impl Upstream {
             link: None,
             attempt: None,
             given_up: HashMap::new(),
-            moved: CancellationToken::new(),
-            heard: Heard::default(),
+            switched: CancellationToken::new(),
+            last_contact: LastContact::default(),
             revoked: Index::ZERO,
-            dns_rights: None,
+            dns_acl_version: None,
             is_unconnected: false,
         };
-        let own = Semaphore::new(OWN_MAX);
+        let own_permits = Semaphore::new(OWN_REQUESTS_MAX);
         let shared = Shared {
             tls,
             tasks,
             state: Mutex::new(state),
-            own,
+            own_permits,
             runtime,
-            no_copy: OnceCell::new(),
+            confirmed_original: OnceCell::new(),
             leader_lost: Notify::new(),
             leader_found: Notify::new(),
         };
-        Upstream { shared: Arc::new(shared), hold: Duration::ZERO, is_watching: false }
+        Upstream { shared: Arc::new(shared), server_wait: Duration::ZERO, is_watching: false }
     }
 
     /// Returns a handle whose requests wait for a server up to this time.
-    pub fn holding(&self, hold: Duration) -> Upstream {
-        Upstream { hold, ..self.clone() }
+    pub fn with_wait(&self, server_wait: Duration) -> Upstream {
+        Upstream { server_wait, ..self.clone() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -228,12 +228,12 @@ impl Upstream {
     /// Uses another server for the next requests. Requests in progress are completed.
     pub fn leave_server(&self) {
         if let Some(server) = self.server() {
-            self.pass_over(&server);
+            self.skip_server(&server);
         }
     }
 
     /// Uses another server than this one for the next requests.
-    pub fn pass_over(&self, server: &str) {
+    pub fn skip_server(&self, server: &str) {
         self.state().leave(server);
     }
 
@@ -245,13 +245,13 @@ impl Upstream {
     }
 
     /// Replaces the list of servers and the key of their CA. Returns whether anything has changed.
-    pub fn learn(&self, pin: [u8; 32], servers: Vec<String>) -> bool {
+    pub fn set_servers(&self, pin: [u8; 32], servers: Vec<String>) -> bool {
         let mut state = self.state();
         let before = state.servers.current().map(str::to_owned);
-        let has_changed = state.servers.learn(servers) || state.pin != pin;
+        let has_changed = state.servers.replace(servers) || state.pin != pin;
         state.pin = pin;
         if state.servers.current() != before.as_deref() {
-            state.move_on();
+            state.switch_server();
         }
         has_changed
     }
@@ -262,8 +262,8 @@ impl Upstream {
     }
 
     /// Returns the place where this host remembers that it is no copy of another one, and so may change the catalog.
-    pub fn no_copy(&self) -> &OnceCell<()> {
-        &self.shared.no_copy
+    pub fn confirmed_original(&self) -> &OnceCell<()> {
+        &self.shared.confirmed_original
     }
 
     /// Records the index of the newest change that took permissions from clients.
@@ -279,14 +279,14 @@ impl Upstream {
     }
 
     /// Records what identifies the permissions of clients without a token.
-    pub fn learn_dns_rights(&self, rights: Option<u64>) {
-        self.state().dns_rights = rights;
+    pub fn set_dns_acl_version(&self, permissions: Option<u64>) {
+        self.state().dns_acl_version = permissions;
     }
 
     /// Returns a number that changes whenever clients without a token may have lost a permission.
-    pub fn dns_rights(&self) -> u64 {
+    pub fn dns_acl_version(&self) -> u64 {
         let state = self.state();
-        state.dns_rights.unwrap_or_else(|| state.revoked.get())
+        state.dns_acl_version.unwrap_or_else(|| state.revoked.get())
     }
 
     /// Records that a server answers that has a leader.
@@ -295,18 +295,18 @@ impl Upstream {
     }
 
     /// Records that a server answers that has not shown a leader.
-    pub fn answered(&self) {
-        self.state().heard.without_leader = Some(since_boot());
+    pub fn record_contact(&self) {
+        self.state().last_contact.without_leader = Some(since_boot());
     }
 
     /// Returns the time since a server with a leader last answered; `None`: none has since the start.
     pub fn silence(&self) -> Option<Duration> {
-        self.state().heard.with_leader.map(|at| since_boot().saturating_sub(at))
+        self.state().last_contact.with_leader.map(|at| since_boot().saturating_sub(at))
     }
 
     /// Returns what this host reaches of its cluster.
     pub fn reach(&self) -> Reach {
-        self.state().heard.reach(since_boot())
+        self.state().last_contact.reach(since_boot())
     }
 
     /// Returns whether this host reaches no server that has a leader.
@@ -321,22 +321,22 @@ impl Upstream {
     }
 
     /// Sends a request of this host itself, and reads the whole response. Only a limited number of these requests is sent at the same time.
-    pub async fn ask(&self, request: Request<Body>) -> Result<Response<Bytes>, UpstreamError> {
-        let _place = self.shared.own.acquire().await.expect("the semaphore is never closed");
-        whole(self.exchange(request, false).await?).await
+    pub async fn call(&self, request: Request<Body>) -> Result<Response<Bytes>, UpstreamError> {
+        let _place = self.shared.own_permits.acquire().await.expect("the semaphore is never closed");
+        read_whole(self.exchange(request, false).await?).await
     }
 
     /// Sends a request that is answered when something has changed, however long that takes. Does not wait for other requests.
     ///
     /// Returns `None` if the server is silent, or if this host uses another one by now, whose silence it would not notice otherwise. Leaves a
     /// server that is silent or fails, but not one that only lacks a leader.
-    pub async fn ask_for_change(&self, mut request: Request<Body>) -> Option<Result<Response<Bytes>, UpstreamError>> {
+    pub async fn long_poll(&self, mut request: Request<Body>) -> Option<Result<Response<Bytes>, UpstreamError>> {
         let (server, mut connection) = match Box::pin(self.heartbeat_connection()).await {
             Ok(found) => found,
             Err(error) => return Some(Err(error)),
         };
         let moved = Notify::new();
-        let silent = connection.line.clone().until_silent(&mut request, || {
+        let silent = connection.stream.clone().send_heartbeats(&mut request, || {
             self.confirm();
             // Not before a confirmation: if the former server hangs, its connections have to be closed.
             if self.state().servers.current() != Some(&server) {
@@ -345,40 +345,40 @@ impl Upstream {
         });
         let answered = async {
             let response = connection.requests.send_request(request).await.map_err(|_lost| UpstreamError::Lost)?;
-            self.keep(&server, connection, &response);
-            whole(response).await
+            self.keep_connection(&server, connection, &response);
+            read_whole(response).await
         };
-        let answer = tokio::select! {
+        let reply = tokio::select! {
             biased;
             // After a pause of this host, the response may be old.
             silence = silent => match silence {
-                Silence::Server => None,
-                Silence::OwnPause => {
+                SilenceCause::Server => None,
+                SilenceCause::OwnPause => {
                     self.resume(&server);
                     return None;
                 }
             },
-            answer = answered => Some(answer),
+            reply = answered => Some(reply),
             () = moved.notified() => return None,
             () = self.shared.leader_found.notified() => return None,
         };
-        match &answer {
+        match &reply {
             Some(Ok(response)) if response.status().is_success() => {}
             Some(Ok(response)) if lacks_leader(response) => {
-                self.answered();
+                self.record_contact();
                 self.shared.leader_lost.notify_waiters();
             }
-            Some(Ok(_) | Err(_)) => self.pass_over(&server),
+            Some(Ok(_) | Err(_)) => self.skip_server(&server),
             None => self.state().give_up(&server),
         }
-        answer
+        reply
     }
 
     /// Leaves the server after a pause of this host. The writes that clients sent meanwhile are on their way now, and get a moment to complete.
     fn resume(&self, server: &str) {
-        self.pass_over(server);
+        self.skip_server(server);
         let Some(connections) = self.state().given_up.remove(server) else { return };
-        self.shared.tasks.spawn(sleep(RESUME_GRACE).map(move |()| connections.cancel()));
+        self.shared.tasks.spawn(sleep(RESUME_GRACE_PERIOD).map(move |()| connections.cancel()));
     }
 
     /// Returns a handle for requests that wait for a change.
@@ -392,8 +392,8 @@ impl Upstream {
     }
 
     /// Returns a token that is cancelled when this host uses another server, so that blocking queries follow it.
-    pub fn moved(&self) -> CancellationToken {
-        self.state().moved.clone()
+    pub fn switched(&self) -> CancellationToken {
+        self.state().switched.clone()
     }
 
     /// Sends a request of a client. If no server has processed it, another server gets it. If its connection was lost, it is sent once more if
@@ -413,8 +413,8 @@ impl Upstream {
             let _counted = if is_limited { Some(link.admit(self.is_watching).await?) } else { None };
             request = match link.send(request, self.is_watching).await {
                 Ok(response) => {
-                    if is_last(&response) {
-                        self.pass_over(&link.server);
+                    if closes_connection(&response) {
+                        self.skip_server(&link.server);
                     }
                     return Ok(response);
                 }
@@ -424,7 +424,7 @@ impl Upstream {
                 }
                 Err(SendFailure::Lost) => {
                     if self.state().discard(&link) && !self.is_watching {
-                        self.pass_over(&link.server);
+                        self.skip_server(&link.server);
                     }
                     again.take().ok_or(UpstreamError::Lost)?
                 }
@@ -434,7 +434,7 @@ impl Upstream {
         Err(UpstreamError::NoServer { why: "the servers close the connections of this host".to_owned() })
     }
 
-    /// Returns the link to the server in use. Waits for `hold`, and at least until each server could be tried.
+    /// Returns the link to the server in use. Waits for `server_wait`, and at least until each server could be tried.
     async fn link(&self) -> Result<Arc<Link>, UpstreamError> {
         let began = Instant::now();
         loop {
@@ -448,16 +448,16 @@ impl Upstream {
                 state.attempt = Some(attempt.clone()).filter(|_| !self.shared.tasks.is_closed());
                 (attempt, state.servers.all())
             };
-            let round = servers.iter().map(|_| CONNECT_MAX).sum::<Duration>() + RETRY_PAUSE;
-            let why = match timeout(self.hold.saturating_sub(began.elapsed()).max(round), attempt).await {
+            let round = servers.iter().map(|_| CONNECT_TIMEOUT).sum::<Duration>() + RETRY_DELAY;
+            let why = match timeout(self.server_wait.saturating_sub(began.elapsed()).max(round), attempt).await {
                 Ok(Ok(link)) => return Ok(link),
                 Ok(Err(why)) => why,
                 Err(_elapsed) => format!("no connection within {} s", began.elapsed().as_secs()),
             };
-            if began.elapsed() >= self.hold {
+            if began.elapsed() >= self.server_wait {
                 return Err(UpstreamError::NoServer { why });
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -472,7 +472,7 @@ impl Upstream {
         let mut why = "no server is known".to_owned();
         let mut untried = self.state().servers.all().len();
         while untried > 0 {
-            let (moved, limit) = (self.moved(), self.state().connect_timeout());
+            let (moved, limit) = (self.switched(), self.state().connect_timeout());
             let Some(server) = self.server() else { break };
             let opened = moved.run_until_cancelled(Box::pin(Transport::open(self.dialer(&server), limit))).await;
             let mut state = self.state();
@@ -498,9 +498,9 @@ impl Upstream {
     }
 
     /// Keeps the connection for the next heartbeats, unless this host stops: it waits until all connections have ended.
-    fn keep(&self, server: &str, connection: Connection, response: &Response<Incoming>) {
+    fn keep_connection(&self, server: &str, connection: Connection, response: &Response<Incoming>) {
         let mut state = self.state();
-        if is_last(response) {
+        if closes_connection(response) {
             state.leave(server);
         } else if state.servers.current() == Some(server) && !self.shared.tasks.is_closed() {
             state.heartbeats = Some(connection);
@@ -514,7 +514,7 @@ impl Upstream {
             (state.servers.all(), state.heartbeats.take())
         };
         if let (Some(server), Some(mut kept)) = (servers.first(), kept)
-            && let Ok(Ok(())) = timeout(CONNECT_MAX, kept.requests.ready()).await
+            && let Ok(Ok(())) = timeout(CONNECT_TIMEOUT, kept.requests.ready()).await
         {
             return Ok((server.clone(), kept));
         }
@@ -527,7 +527,7 @@ impl Upstream {
                 }
                 Err(error) => why = format!("{server}: {}", chain(&error)),
             }
-            self.pass_over(&server);
+            self.skip_server(&server);
         }
         self.state().is_unconnected = true;
         Err(UpstreamError::NoServer { why })
@@ -542,12 +542,12 @@ impl Upstream {
 }
 
 /// Returns whether the server closes the connection after this response, because it is stopping.
-fn is_last(response: &Response<Incoming>) -> bool {
+fn closes_connection(response: &Response<Incoming>) -> bool {
     response.headers().get(CONNECTION).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"))
 }
 
 /// Reads the whole response.
-async fn whole(response: Response<Incoming>) -> Result<Response<Bytes>, UpstreamError> {
+async fn read_whole(response: Response<Incoming>) -> Result<Response<Bytes>, UpstreamError> {
     let (head, body) = response.into_parts();
     let body = body.collect().await.map_err(|_lost| UpstreamError::Lost)?;
     Ok(Response::from_parts(head, body.to_bytes()))

@@ -2,7 +2,7 @@
 //!
 //! Among the near ones, a host returns to the one that it ranks first. Otherwise the server that was restarted last would have no agents.
 
-use super::{CONNECT_MAX, Upstream};
+use super::{CONNECT_TIMEOUT, Upstream};
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// After this many checks, it measures again in any case.
 const CHECKS_MAX: usize = 20;
 /// Servers are equally near if the times to connect differ by less. It covers a busy server on the same network.
-const SLACK: Duration = Duration::from_millis(10);
+const LATENCY_MARGIN: Duration = Duration::from_millis(10);
 
 impl Upstream {
     /// Measures at intervals how long each server takes to accept a connection, and uses the near ones first.
@@ -22,7 +22,7 @@ impl Upstream {
         loop {
             let (servers, mut checks) = (self.state().servers.all(), CHECKS_MAX);
             if servers.len() > 1 {
-                let times = join_all(servers.into_iter().map(|server| self.measured(server))).await;
+                let times = join_all(servers.into_iter().map(|server| self.connect_time(server))).await;
                 let mut state = self.state();
                 if state.prefer(&near(times.clone())) {
                     tracing::info!(server = state.servers.current(), "using the preferred one of the near servers");
@@ -43,12 +43,12 @@ impl Upstream {
     }
 
     /// Returns the time to connect. A server without a leader has none, so that this host does not return to one that it had to leave.
-    async fn measured(&self, server: String) -> (String, Option<Duration>) {
+    async fn connect_time(&self, server: String) -> (String, Option<Duration>) {
         let began = Instant::now();
-        let connected = self.dialer(&server).connect(CONNECT_MAX).await;
+        let connected = self.dialer(&server).connect(CONNECT_TIMEOUT).await;
         let time = began.elapsed();
         let Ok(connection) = connected else { return (server, None) };
-        let has_leader = timeout(CONNECT_MAX, Box::pin(self.has_leader(&server, &mut Some(connection)))).await;
+        let has_leader = timeout(CONNECT_TIMEOUT, Box::pin(self.has_leader(&server, &mut Some(connection)))).await;
         (server, (has_leader == Ok(Some(true))).then_some(time))
     }
 }
@@ -56,7 +56,7 @@ impl Upstream {
 /// Returns the servers that accept connections about as quickly as the fastest one.
 fn near(times: Vec<(String, Option<Duration>)>) -> BTreeSet<String> {
     let fastest = times.iter().filter_map(|(_, time)| *time).min().unwrap_or_default();
-    let is_near = |time: Duration| time <= fastest * 2 + SLACK;
+    let is_near = |time: Duration| time <= fastest * 2 + LATENCY_MARGIN;
     times.into_iter().filter(|(_, time)| time.is_some_and(is_near)).map(|(server, _)| server).collect()
 }
 

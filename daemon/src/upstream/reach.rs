@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// A response of a server shows for this time that it is there.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
+pub(super) const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The part of its cluster that this host reaches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,16 +20,16 @@ pub enum Reach {
 
 /// When servers last answered, as times since the start of this host.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Heard {
+pub(super) struct LastContact {
     /// A server that had a leader.
     pub(super) with_leader: Option<Duration>,
     /// Any other server.
     pub(super) without_leader: Option<Duration>,
 }
 
-impl Heard {
+impl LastContact {
     pub(super) fn reach(self, now: Duration) -> Reach {
-        let is_recent = |heard: Option<Duration>| heard.is_some_and(|at| now.saturating_sub(at) <= SILENCE_MAX);
+        let is_recent = |heard: Option<Duration>| heard.is_some_and(|at| now.saturating_sub(at) <= CONTACT_TIMEOUT);
         if is_recent(self.with_leader) {
             Reach::Leader
         } else if is_recent(self.without_leader) {
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_without_a_leader_is_neither_a_leader_nor_silence() {
+    fn a_leaderless_server_differs_from_no_server() {
         for (with_leader, without_leader, expected) in [
             (None, None, Reach::Starting),
             (None, Some(10), Reach::Starting),
@@ -57,7 +57,7 @@ mod tests {
             (Some(94), Some(94), Reach::NoServer),
             (Some(94), None, Reach::NoServer),
         ] {
-            let heard = Heard {
+            let heard = LastContact {
                 with_leader: with_leader.map(Duration::from_secs),
                 without_leader: without_leader.map(Duration::from_secs),
             };

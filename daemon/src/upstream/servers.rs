@@ -65,7 +65,7 @@ impl Servers {
     }
 
     /// Replaces the list. The server in use stays in use if the new list contains it. Returns whether the list has changed.
-    pub(super) fn learn(&mut self, servers: Vec<String>) -> bool {
+    pub(super) fn replace(&mut self, servers: Vec<String>) -> bool {
         let has_changed = servers.iter().collect::<BTreeSet<_>>() != self.order.iter().collect::<BTreeSet<_>>();
         // Without any server, this host could never learn another list.
         if !has_changed || servers.is_empty() {
@@ -160,11 +160,11 @@ mod tests {
         let mut random = SmallRng::seed_from_u64(1);
         let mut list = Servers::new(servers(&["a", "b"]), &mut random);
         let current = list.current().unwrap().to_owned();
-        assert!(!list.learn(servers(&["b", "a"])), "only the order differs");
-        assert!(!list.learn(Vec::new()));
-        assert!(list.learn(servers(&["d", "c", "b", "a"])));
+        assert!(!list.replace(servers(&["b", "a"])), "only the order differs");
+        assert!(!list.replace(Vec::new()));
+        assert!(list.replace(servers(&["d", "c", "b", "a"])));
         assert_eq!((list.current(), list.all().len()), (Some(current.as_str()), 4));
-        assert!(list.learn(servers(&["d"])));
+        assert!(list.replace(servers(&["d"])));
         assert_eq!(list.current(), Some("d"));
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of the connections to servers, over streams in memory.
 
-use super::connection::Line;
+use super::connection::HeartbeatStream;
 use super::http1_pool::{Http1Pool, IDLE_TIMEOUT};
 use super::*;
 use hyper::client::conn::http1;
@@ -19,8 +19,8 @@ fn upstream(tasks: &TaskTracker) -> Upstream {
 /// Completes a request on a new connection, and returns the end of the server.
 async fn exchange(upstream: &Upstream) -> DuplexStream {
     let (near, mut far) = duplex(1_024);
-    let line = Line::new(near);
-    let (mut requests, connection) = http1::handshake::<_, Body>(TokioIo::new(line.clone())).await.unwrap();
+    let stream = HeartbeatStream::new(near);
+    let (mut requests, connection) = http1::handshake::<_, Body>(TokioIo::new(stream.clone())).await.unwrap();
     upstream.shared.tasks.spawn(connection);
     let sent = requests.send_request(request(Method::GET, "/", Bytes::new()).unwrap());
     let answered = async {
@@ -29,7 +29,7 @@ async fn exchange(upstream: &Upstream) -> DuplexStream {
     };
     let (response, ()) = tokio::join!(sent, answered);
     requests.ready().await.unwrap();
-    upstream.keep(SERVER, Connection { requests, line }, &response.unwrap());
+    upstream.keep_connection(SERVER, Connection { requests, stream }, &response.unwrap());
     far
 }
 
@@ -79,9 +79,9 @@ async fn a_request_that_waits_for_a_change_ends_when_another_server_is_used() {
     let tls = AgentTls::new(&KeyPair::generate().unwrap().serialize_pem(), "web7").unwrap();
     let servers = [SERVER, NEXT].map(str::to_owned).to_vec();
     let upstream = Upstream::new(tls, [0; 32], servers, TaskTracker::new(), Handle::current());
-    let former = upstream.moved();
+    let former = upstream.switched();
     upstream.leave_server();
-    assert!(former.is_cancelled() && !upstream.moved().is_cancelled());
+    assert!(former.is_cancelled() && !upstream.switched().is_cancelled());
 }
 
 #[tokio::test]
@@ -92,9 +92,9 @@ async fn a_server_that_fails_after_this_host_has_left_it_does_not_affect_the_nex
     let fails = async move {
         heartbeats.read_u8().await.unwrap();
     };
-    let asked = upstream.ask_for_change(request(Method::GET, "/", Bytes::new()).unwrap());
-    let (answer, (), ()) = tokio::join!(biased; asked, async { upstream.pass_over(SERVER) }, fails);
-    assert!(matches!(answer, Some(Err(UpstreamError::Lost))), "{answer:?}");
+    let requested = upstream.long_poll(request(Method::GET, "/", Bytes::new()).unwrap());
+    let (response, (), ()) = tokio::join!(biased; requested, async { upstream.skip_server(SERVER) }, fails);
+    assert!(matches!(response, Some(Err(UpstreamError::Lost))), "{response:?}");
     assert_eq!(upstream.server().as_deref(), Some(NEXT));
     let mut state = upstream.state();
     let connections = [SERVER, NEXT].map(|server| state.given_up.entry(server.to_owned()).or_default().clone());
@@ -108,18 +108,18 @@ async fn a_host_stays_with_a_server_that_only_lacks_a_leader() {
     let upstream = upstream(&TaskTracker::new());
     let mut heartbeats = exchange(&upstream).await;
     upstream.add_servers(vec![NEXT.to_owned()]);
-    let watches = upstream.moved();
+    let watches = upstream.switched();
     let refuses = async {
         assert_ne!(heartbeats.read(&mut [0; 1_024]).await.unwrap(), 0);
         let response = b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 17\r\n\r\nNo cluster leader";
         heartbeats.write_all(response).await.unwrap();
     };
-    let asked = upstream.ask_for_change(request(Method::GET, "/", Bytes::new()).unwrap());
-    let (answer, ()) = tokio::join!(asked, refuses);
-    assert!(lacks_leader(&answer.unwrap().unwrap()));
+    let requested = upstream.long_poll(request(Method::GET, "/", Bytes::new()).unwrap());
+    let (reply, ()) = tokio::join!(requested, refuses);
+    assert!(lacks_leader(&reply.unwrap().unwrap()));
     assert_eq!(upstream.server().as_deref(), Some(SERVER));
     assert!(!watches.is_cancelled());
-    assert!(upstream.state().heard.without_leader.is_some() && upstream.is_cut_off());
+    assert!(upstream.state().last_contact.without_leader.is_some() && upstream.is_cut_off());
 }
 
 #[tokio::test]
@@ -133,12 +133,12 @@ async fn heartbeats_follow_this_host_to_the_next_server() {
             assert_ne!(heartbeats.read(&mut [0; 1_024]).await.unwrap(), 0);
         }
         heartbeats.write_all(b"HTTP/1.1 102 Processing\r\n\r\n").await.unwrap();
-        upstream.pass_over(SERVER);
+        upstream.skip_server(SERVER);
     };
     let connections = upstream.state().given_up.entry(SERVER.to_owned()).or_default().clone();
-    let asked = upstream.ask_for_change(request(Method::GET, "/", Bytes::new()).unwrap());
-    let (answer, ()) = tokio::join!(asked, confirms);
-    assert!(answer.is_none(), "{answer:?}");
+    let requested = upstream.long_poll(request(Method::GET, "/", Bytes::new()).unwrap());
+    let (response, ()) = tokio::join!(requested, confirms);
+    assert!(response.is_none(), "{response:?}");
     assert!(!connections.is_cancelled(), "the request only ended when the former server was silent");
 }
 

@@ -49,7 +49,7 @@ async fn running_instances_with_the_tag_are_found_with_a_good_signature_only() {
 
     let node = Seeker::new(&config(&moto, Some("production"), &secret));
     assert_eq!(node.round().await, points(&moto.told.production));
-    assert!(node.discovery.last().iter().all(|point| point.source == Method::Aws));
+    assert!(node.discovery.cached().iter().all(|point| point.source == Method::Aws));
     let any_value = Seeker::new(&config(&moto, None, &secret));
     assert_eq!(any_value.round().await, points(&moto.told.any));
 

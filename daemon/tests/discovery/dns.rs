@@ -43,7 +43,7 @@ async fn priorities_are_kept_and_invalid_records_are_skipped_and_logged_once() {
     // The resolver chooses which address family comes first.
     found[..2].sort();
     assert_eq!(found, ["127.0.0.12:8301", "[fd00::12]:8301", "127.0.0.11:8300", "127.0.0.13:8302"]);
-    assert!(node.discovery.last().iter().all(|point| point.source == Method::Dns));
+    assert!(node.discovery.cached().iter().all(|point| point.source == Method::Dns));
     // An unchanged answer after the TTL is not logged again.
     node.rounds_until("second question", |_| node.log.count("the same contact points") > 0).await;
     assert_eq!((node.log.count(" INFO "), node.log.count("skipped an invalid record")), (1, 3));
@@ -137,7 +137,7 @@ async fn several_methods_are_used_at_once_and_seeds_are_resolved_again() {
     config.seeds = ["seed.example.test:8300", "127.0.0.11:8300", "nowhere.example.test:8300"].map(Into::into).into();
     let node = Seeker::new(&config);
     assert_eq!(node.round().await, ["127.0.0.11:8300", "127.0.0.31:8300"], "each address once");
-    let sources: Vec<Method> = node.discovery.last().iter().map(|point| point.source).collect();
+    let sources: Vec<Method> = node.discovery.cached().iter().map(|point| point.source).collect();
     assert_eq!(sources, [Method::Dns, Method::Static]);
     assert_eq!(node.log.count("the seed nowhere.example.test:8300 has no address"), 1);
     server.restart(1, &refs(&records("127.0.0.32")));

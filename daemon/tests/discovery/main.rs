@@ -70,7 +70,7 @@ impl Seeker {
         let layers = tracing_subscriber::fmt().with_writer(self.log.clone()).with_ansi(false);
         let subscriber = layers.with_max_level(tracing::Level::DEBUG).finish();
         let found = self.discovery.round().with_subscriber(subscriber).await;
-        assert_eq!(found, self.discovery.last());
+        assert_eq!(found, self.discovery.cached());
         addresses(&found)
     }
 

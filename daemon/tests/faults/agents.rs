@@ -9,8 +9,8 @@ use crate::support::members::{call, wait_audited};
 use crate::support::wait::so;
 use crate::support::{Reply, konsulctl, wait_until};
 use konsuld::cluster::agent_entry::AgentIdentity;
-use konsuld::cluster::datacenter::ToldDatacenter;
-use konsuld::cluster::enrol::{self, Answer, Applicant};
+use konsuld::cluster::datacenter::ReportedDatacenter;
+use konsuld::cluster::enrol::{self, Applicant, JoinOutcome};
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::cluster::token::{Purpose, Token};
 use konsuld::raft::SupportedVersions;
@@ -256,18 +256,18 @@ fn a_token_for_agents_admits_no_member() {
         name: "n9".to_owned(),
         rpc: "127.0.0.1:9".to_owned(),
         http: String::new(),
-        former: false,
-        understands: SupportedVersions::OWN,
-        datacenter: ToldDatacenter(None),
+        wants_to_form: false,
+        versions: SupportedVersions::OWN,
+        datacenter: ReportedDatacenter(None),
         key: KeyPair::generate().unwrap(),
     };
     let address = format!("{}:8300", server.http.ip());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     wait_until("the leader answers", || {
-        let answer = runtime.block_on(enrol::ask(&token, &address, &applicant));
-        let is_certified = matches!(&answer, Ok(Answer::Admitted(given)) if !given.material.chain.is_empty());
+        let answer = runtime.block_on(enrol::request_join(&token, &address, &applicant));
+        let is_certified = matches!(&answer, Ok(JoinOutcome::Admitted(given)) if !given.material.chain.is_empty());
         assert!(!is_certified, "it has the certificate of a member");
-        so(!matches!(answer, Ok(Answer::NotLeader { .. })), "it does not lead")
+        so(!matches!(answer, Ok(JoinOutcome::NotLeader { .. })), "it does not lead")
     });
     assert_eq!(status()["members"].as_array().unwrap().len(), 1);
 }

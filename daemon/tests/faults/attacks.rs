@@ -10,9 +10,9 @@ use crate::support::{Cluster, Node, Options, Outcome, Writers, check_writes, net
 use bytes::Bytes;
 use konsul_api::audit::AuditRow;
 use konsuld::clock::Clock;
-use konsuld::cluster::ca::{Ca, Subject, Term, request};
-use konsuld::cluster::datacenter::ToldDatacenter;
-use konsuld::cluster::enrol::{Answer, Applicant, EnrolRequest, Envelope, RefusalCode, ask};
+use konsuld::cluster::ca::{Ca, IssuePeriod, Subject, new_csr};
+use konsuld::cluster::datacenter::ReportedDatacenter;
+use konsuld::cluster::enrol::{Applicant, EnrolRequest, Envelope, JoinOutcome, RefusalCode, request_join};
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::cluster::token::{Purpose, Token};
 use konsuld::metrics::PeerMetrics;
@@ -56,20 +56,22 @@ impl Attacker {
             name: "evil".to_owned(),
             rpc: "10.77.0.254:8300".to_owned(),
             http: String::new(),
-            former: false,
-            understands: konsuld::raft::SupportedVersions::OWN,
-            datacenter: ToldDatacenter(None),
+            wants_to_form: false,
+            versions: konsuld::raft::SupportedVersions::OWN,
+            datacenter: ReportedDatacenter(None),
             key,
         }
     }
 
     fn joins(&self, token: &Token) -> RefusalCode {
         // On a busy machine the leader may lose its lease for a moment.
-        wait_until("a leader answers", || match self.runtime.block_on(ask(token, &self.rpc, &self.applicant())) {
-            Ok(Answer::Refused { code, .. }) => Ok(code),
-            Ok(Answer::Admitted(_) | Answer::AgentAdmitted { .. }) => panic!("let in"),
-            Ok(Answer::NotLeader { .. } | Answer::NotMember { .. }) => Err("it does not lead".to_owned()),
-            Err(error) => panic!("{error:?}"),
+        wait_until("a leader answers", || {
+            match self.runtime.block_on(request_join(token, &self.rpc, &self.applicant())) {
+                Ok(JoinOutcome::Refused { code, .. }) => Ok(code),
+                Ok(JoinOutcome::Admitted(_) | JoinOutcome::AgentAdmitted { .. }) => panic!("let in"),
+                Ok(JoinOutcome::NotLeader { .. } | JoinOutcome::NotMember { .. }) => Err("it does not lead".to_owned()),
+                Err(error) => panic!("{error:?}"),
+            }
         })
     }
 
@@ -80,10 +82,10 @@ impl Attacker {
             name: "evil".to_owned(),
             rpc: "10.77.0.254:8300".to_owned(),
             http: String::new(),
-            former: false,
-            csr: request().unwrap().1,
-            understands: konsuld::raft::SupportedVersions::OWN,
-            datacenter: ToldDatacenter(None),
+            wants_to_form: false,
+            csr: new_csr().unwrap().1,
+            versions: konsuld::raft::SupportedVersions::OWN,
+            datacenter: ReportedDatacenter(None),
         };
         let request = Envelope { body: &body.encode(), proof: None }.encode();
         let trust = JoinTrust::Pinned(pin);
@@ -120,13 +122,13 @@ impl Attacker {
     fn forged(&self, roots: Vec<rustls::pki_types::CertificateDer<'static>>) -> Transport {
         let now_ms = Clock::start().wall().as_millis();
         let ca = Ca::create(self.cluster_id, now_ms).unwrap();
-        let (key, csr) = request().unwrap();
+        let (key, csr) = new_csr().unwrap();
         let subject = Subject {
             member: MemberId { cluster_id: self.cluster_id, node_id: 2 },
             name: "n2".to_owned(),
             hosts: Vec::new(),
         };
-        let certificate = ca.issue(&csr, &subject, Term { now_ms, life: LONG * 100 }).unwrap();
+        let certificate = ca.issue(&csr, &subject, IssuePeriod { now_ms, lifetime: LONG * 100 }).unwrap();
         let material = Material { chain: vec![certificate], key: key.into(), roots, cross_signed: Vec::new() };
         Transport::Tls(Tls::of(&material, TlsVersion::V1_3).unwrap())
     }
@@ -142,7 +144,7 @@ impl Attacker {
                     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
                     let (me, guess) = (self.applicant(), guessed(real));
                     while !is_over() {
-                        if let Ok(Answer::Admitted(_)) = runtime.block_on(ask(&guess, &self.rpc, &me)) {
+                        if let Ok(JoinOutcome::Admitted(_)) = runtime.block_on(request_join(&guess, &self.rpc, &me)) {
                             panic!("let in by a guess");
                         }
                         tried.fetch_add(1, Ordering::Relaxed);
@@ -198,7 +200,7 @@ fn tries_tokens(evil: &Attacker, leader: &Node, good: &Token) {
     assert_eq!(evil.joins(&revoked), RefusalCode::Spent);
     wait_audited(leader, "join", "revoked");
     let of_another_cluster = made_up(Purpose::Join { pin: [9; 32] });
-    assert!(evil.runtime.block_on(ask(&of_another_cluster, &evil.rpc, &evil.applicant())).is_err());
+    assert!(evil.runtime.block_on(request_join(&of_another_cluster, &evil.rpc, &evil.applicant())).is_err());
     wait_audited(leader, "peer.refused", "alert");
 }
 

@@ -164,14 +164,14 @@ fn a_client_without_rights_learns_nothing_and_changes_nothing_on_any_route() {
     let powerless = guarded.token(&[]).secret_id;
     let before = guarded.everything();
     assert!(before[0].to_string().contains("hush/a") && before[5].to_string().contains("query-hush"));
-    let open: Vec<&str> = ROUTES.iter().filter(|route| route.acl == Acl::Nothing).map(Route::template).collect();
+    let open: Vec<&str> = ROUTES.iter().filter(|route| route.acl == Acl::Public).map(Route::template).collect();
     let mut expected = OPEN.to_vec();
     expected.sort_unstable();
     let mut found = open.clone();
     found.sort_unstable();
     assert_eq!(found, expected, "routes that need no right");
     for token in ["", &powerless] {
-        for route in ROUTES.iter().filter(|route| route.acl != Acl::Nothing) {
+        for route in ROUTES.iter().filter(|route| route.acl != Acl::Public) {
             let (line, body) = sample(route, &ids);
             let reply = ask(guarded.node(), token, &line, &body);
             let is_known =

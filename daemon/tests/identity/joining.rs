@@ -3,12 +3,13 @@
 use crate::forged::{guessed, made_up};
 use crate::node::{Node, applicant, now_ms, port, promise, told, wait_for, writes};
 use konsul_state::RevokeJoinToken;
-use konsuld::cluster::datacenter::ToldDatacenter;
+use konsuld::cluster::datacenter::ReportedDatacenter;
 use konsuld::cluster::enrol::{
-    Answer, Applicant, AskError, EnrolAnswer, EnrolRequest, Envelope, RefusalCode, answer_as_newcomer, ask, join,
+    Applicant, EnrolRequest, EnrolResponse, Envelope, JoinCallError, JoinOutcome, RefusalCode, join, request_join,
+    respond_as_newcomer,
 };
 use konsuld::cluster::identity::IdentityFiles;
-use konsuld::cluster::token::{self, Bound, Purpose, Signer, Token};
+use konsuld::cluster::token::{self, ProofBinding, Purpose, Signer, Token};
 use konsuld::peer::{EnrolError, enrol};
 use konsuld::raft::SupportedVersions;
 use konsuld::tls::JoinTrust;
@@ -24,8 +25,8 @@ fn stranger(name: &str, dir: &TempDir) -> Applicant {
 }
 
 async fn refused(token: &Token, node: &Node, me: &Applicant) -> (RefusalCode, String) {
-    match ask(token, &node.rpc, me).await.unwrap() {
-        Answer::Refused { code, why } => (code, why),
+    match request_join(token, &node.rpc, me).await.unwrap() {
+        JoinOutcome::Refused { code, why } => (code, why),
         other => panic!("{}", told(&other)),
     }
 }
@@ -52,7 +53,7 @@ async fn three_nodes_become_a_cluster_with_one_token_and_no_file_copied() {
         assert_eq!(own.member.unwrap().node_id, node.id());
     }
     wait_for("every voter can sign", || {
-        let can = |node: &Node| node.authority.sign(&konsuld::cluster::ca::request().unwrap().1, 1, "n1").is_ok();
+        let can = |node: &Node| node.authority.sign(&konsuld::cluster::ca::new_csr().unwrap().1, 1, "n1").is_ok();
         can(&n2) && can(&n3)
     })
     .await;
@@ -89,8 +90,8 @@ async fn without_a_valid_token_an_attempt_is_refused_and_audited_and_changes_not
     assert!(code == RefusalCode::Spent && why.contains("revoked"), "{why}");
 
     let of_another_cluster = made_up(Purpose::Join { pin: [9; 32] });
-    let error = ask(&of_another_cluster, &n1.rpc, &me).await.err().unwrap();
-    assert!(matches!(error, AskError::Ask { source: EnrolError::Tls { .. }, .. }), "{error:?}");
+    let error = request_join(&of_another_cluster, &n1.rpc, &me).await.err().unwrap();
+    assert!(matches!(error, JoinCallError::Call { source: EnrolError::Tls { .. }, .. }), "{error:?}");
 
     let (code, why) = refused(&good, &n1, &stranger("n1", &TempDir::new().unwrap())).await;
     assert!(code == RefusalCode::Name && why.contains("is running"), "the leader's own name: {why}");
@@ -127,7 +128,7 @@ async fn a_node_that_is_too_old_learns_which_version_is_needed_and_its_token_sta
         .await;
     let token = n1.token(1, HOUR).await;
     let dir = TempDir::new().unwrap();
-    let old = Applicant { understands: SupportedVersions::LEGACY, ..stranger("n2", &dir) };
+    let old = Applicant { versions: SupportedVersions::LEGACY, ..stranger("n2", &dir) };
     let (code, why) = refused(&token, &n1, &old).await;
     let needed = format!("the cluster is at version {}", SupportedVersions::OWN.newest);
     assert!(code == RefusalCode::Version && why.contains(&needed) && why.contains("install konsuld"), "{why}");
@@ -150,34 +151,34 @@ async fn a_recorded_request_is_refused_on_another_connection() {
         name: "n2".to_owned(),
         rpc: "127.0.0.1:1".to_owned(),
         http: String::new(),
-        former: false,
-        csr: konsuld::cluster::ca::request().unwrap().1,
-        understands: SupportedVersions::OWN,
-        datacenter: ToldDatacenter(None),
+        wants_to_form: false,
+        csr: konsuld::cluster::ca::new_csr().unwrap().1,
+        versions: SupportedVersions::OWN,
+        datacenter: ReportedDatacenter(None),
     };
     let body = body.encode();
     let mut recorded = Vec::new();
     // An eavesdropper could record this request by interrupting a connection before the response.
     let record = |exporter: &[u8; 32]| {
-        let proof = token::prove(&token, Signer::Asker, Bound { exporter, request: &body });
+        let proof = token::prove(&token, Signer::Requester, ProofBinding { exporter, request: &body });
         recorded = Envelope { body: &body, proof: Some(proof) }.encode();
         b"something else".to_vec()
     };
     enrol(&n1.rpc, &trust, record, HOUR).await.unwrap();
     let answer = |enrolled: konsuld::peer::EnrolResponse| {
         let envelope = Envelope::decode(&enrolled.payload).unwrap();
-        EnrolAnswer::decode(envelope.body).unwrap()
+        EnrolResponse::decode(envelope.body).unwrap()
     };
     let replayed = answer(enrol(&n1.rpc, &trust, |_| recorded.clone(), HOUR).await.unwrap());
-    assert!(matches!(replayed, EnrolAnswer::Refused { code: RefusalCode::Token, .. }), "{replayed:?}");
+    assert!(matches!(replayed, EnrolResponse::Refused { code: RefusalCode::Token, .. }), "{replayed:?}");
     // The proof covers the request, so a changed name is refused even on the same connection.
     let altered = |exporter: &[u8; 32]| {
-        let proof = token::prove(&token, Signer::Asker, Bound { exporter, request: &body });
+        let proof = token::prove(&token, Signer::Requester, ProofBinding { exporter, request: &body });
         let other = EnrolRequest { name: "evil".to_owned(), ..EnrolRequest::decode(&body).unwrap() }.encode();
         Envelope { body: &other, proof: Some(proof) }.encode()
     };
     let altered = answer(enrol(&n1.rpc, &trust, altered, HOUR).await.unwrap());
-    assert!(matches!(altered, EnrolAnswer::Refused { code: RefusalCode::Token, .. }), "{altered:?}");
+    assert!(matches!(altered, EnrolResponse::Refused { code: RefusalCode::Token, .. }), "{altered:?}");
     assert_eq!(n1.consensus.status().members.len(), 1);
     n1.end().await;
 }
@@ -192,7 +193,7 @@ async fn a_joiner_that_missed_the_answer_asks_again_and_takes_no_second_place() 
     let mut ids = Vec::new();
     for _ in 0..3 {
         match join(&token, &n1.rpc, &me()).await.unwrap() {
-            Answer::Admitted(admitted) => ids.push(admitted.node_id),
+            JoinOutcome::Admitted(admitted) => ids.push(admitted.node_id),
             other => panic!("{}", told(&other)),
         }
     }
@@ -216,8 +217,8 @@ async fn a_thousand_guesses_fail_and_disturb_no_other_client() {
         let (rpc, guess) = (n1.rpc.clone(), guessed(&good));
         guesses.spawn(async move {
             let dir = TempDir::new().unwrap();
-            match ask(&guess, &rpc, &stranger(&format!("g{n}"), &dir)).await {
-                Ok(Answer::Refused { code, .. }) => Some(code),
+            match request_join(&guess, &rpc, &stranger(&format!("g{n}"), &dir)).await {
+                Ok(JoinOutcome::Refused { code, .. }) => Some(code),
                 Ok(other) => panic!("{}", told(&other)),
                 // The port serves only a few connections without a certificate at a time, and rejects the others unread.
                 Err(_) => None,
@@ -246,14 +247,14 @@ async fn a_thousand_guesses_fail_and_disturb_no_other_client() {
 }
 
 /// Returns the response of a node that is in no cluster to an enrolment request.
-fn newcomers_word(token: Option<&Token>, exporter: &[u8; 32], request: &[u8]) -> (EnrolAnswer, bool) {
-    let bytes = answer_as_newcomer(token, &promise(), exporter, request);
+fn newcomers_word(token: Option<&Token>, exporter: &[u8; 32], request: &[u8]) -> (EnrolResponse, bool) {
+    let bytes = respond_as_newcomer(token, &promise(), exporter, request);
     let envelope = Envelope::decode(&bytes).unwrap();
-    let bound = Bound { exporter, request: envelope.body };
+    let bound = ProofBinding { exporter, request: envelope.body };
     let proven = token.zip(envelope.proof).is_some_and(|(token, proof)| {
-        token::verify_proof(&token::public_key(token), Signer::Answerer, bound, &proof).is_ok()
+        token::verify_proof(&token::public_key(token), Signer::Responder, bound, &proof).is_ok()
     });
-    (EnrolAnswer::decode(envelope.body).unwrap(), proven)
+    (EnrolResponse::decode(envelope.body).unwrap(), proven)
 }
 
 #[test]
@@ -266,17 +267,17 @@ fn nodes_without_a_cluster_promise_only_to_holders_of_the_same_token_and_prove_t
             name: "n2".to_owned(),
             rpc: "127.0.0.1:1".to_owned(),
             http: String::new(),
-            former: true,
+            wants_to_form: true,
             csr: Vec::new(),
-            understands: SupportedVersions::OWN,
-            datacenter: ToldDatacenter(None),
+            versions: SupportedVersions::OWN,
+            datacenter: ReportedDatacenter(None),
         };
         let body = request.encode();
-        let proof = token::prove(token, Signer::Asker, Bound { exporter, request: &body });
+        let proof = token::prove(token, Signer::Requester, ProofBinding { exporter, request: &body });
         Envelope { body: &body, proof: Some(proof) }.encode()
     };
     let good = request(&ours, &exporter);
-    assert_eq!(newcomers_word(Some(&ours), &exporter, &good), (EnrolAnswer::NotMember { promised: true }, true));
+    assert_eq!(newcomers_word(Some(&ours), &exporter, &good), (EnrolResponse::NotMember { promised: true }, true));
     let strangers = [
         (Some(&ours), request(&theirs, &exporter)),
         (Some(&ours), request(&ours, &[2; 32])),
@@ -285,6 +286,6 @@ fn nodes_without_a_cluster_promise_only_to_holders_of_the_same_token_and_prove_t
     ];
     for (token, request) in strangers {
         let (answer, proven) = newcomers_word(token, &exporter, &request);
-        assert!(matches!(answer, EnrolAnswer::Refused { .. }) && !proven, "{answer:?}");
+        assert!(matches!(answer, EnrolResponse::Refused { .. }) && !proven, "{answer:?}");
     }
 }

@@ -6,11 +6,11 @@ use konsuld::clock::Clock;
 use konsuld::clock::rate::RateConfig;
 use konsuld::cluster::FoundingPromise;
 use konsuld::cluster::audit::Audit;
-use konsuld::cluster::ca::{SealingKeys, Subject, Term};
+use konsuld::cluster::ca::{IssuePeriod, SealingKeys, Subject};
 use konsuld::cluster::catalog_address::OwnAddress;
-use konsuld::cluster::datacenter::ToldDatacenter;
-use konsuld::cluster::enrol::{self, Admitted, Answer, Applicant, Enroller, EnrollerParts};
-use konsuld::cluster::identity::{self, Authority, IdentityFiles, IdentityRenewer};
+use konsuld::cluster::datacenter::ReportedDatacenter;
+use konsuld::cluster::enrol::{self, Admitted, Applicant, Enroller, EnrollerParts, JoinOutcome};
+use konsuld::cluster::identity::{self, ClusterCa, IdentityFiles, IdentityRenewer};
 use konsuld::cluster::liveness::AgentLiveness;
 use konsuld::cluster::token::{self, Purpose, Token};
 use konsuld::issuer::Issuer;
@@ -59,7 +59,7 @@ pub(crate) async fn wait_for(what: &str, mut look: impl FnMut() -> bool) {
 struct Handler {
     local: LocalIdentity,
     consensus: Consensus,
-    authority: Authority,
+    authority: ClusterCa,
     enroller: OnceLock<Enroller>,
     snapshots: PathBuf,
 }
@@ -117,18 +117,18 @@ impl PeerHandler for Handler {
     }
 
     fn on_rejected(&self, from: SocketAddr, why: &str) {
-        self.enroller.get().expect("set before the port is served").turned_away(from, why);
+        self.enroller.get().expect("set before the port is served").record_rejection(from, why);
     }
 
     async fn enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> Bytes {
         let enroller = self.enroller.get().expect("set before the port is served");
-        enroller.answer(from, &exporter, &request).await
+        enroller.respond(from, &exporter, &request).await
     }
 }
 
 pub(crate) struct Node {
     pub(crate) consensus: Consensus,
-    pub(crate) authority: Authority,
+    pub(crate) authority: ClusterCa,
     pub(crate) metrics: Metrics,
     pub(crate) rpc: String,
     pub(crate) dir: TempDir,
@@ -188,16 +188,17 @@ pub(crate) struct NodeOptions {
 
 impl Node {
     /// Starts the first node of a new cluster.
-    pub(crate) async fn found(name: &str, life: Duration) -> Node {
+    pub(crate) async fn found(name: &str, lifetime: Duration) -> Node {
         let dir = TempDir::new().unwrap();
         let files = IdentityFiles::in_data_dir(dir.path());
         let mut keys = SealingKeys::in_data_dir(dir.path()).unwrap();
         let first =
             Subject { member: MemberId { cluster_id: CLUSTER, node_id: 1 }, name: name.to_owned(), hosts: Vec::new() };
-        let term = Term { now_ms: now_ms(), life };
-        let material = identity::found(&files, &mut keys, &first, term).unwrap();
+        let term = IssuePeriod { now_ms: now_ms(), lifetime };
+        let material = identity::create_ca(&files, &mut keys, &first, term).unwrap();
         let (name, port) = (name.to_owned(), port().await);
-        let node = Node::start(NodeOptions { dir, name, node_id: 1, former: true, material, life, port }).await;
+        let node =
+            Node::start(NodeOptions { dir, name, node_id: 1, former: true, material, life: lifetime, port }).await;
         node.consensus.membership().write_formation().await.unwrap();
         let authority = node.authority.clone();
         // A new member becomes a voter without having been healthy for ten seconds.
@@ -235,11 +236,11 @@ impl Node {
         };
         let consensus = Consensus::start(parts, is_founder && fresh).await.unwrap();
         let keys = SealingKeys::in_data_dir(dir.path()).unwrap();
-        let authority = Authority::new(consensus.clone(), tls.clone(), keys, life, clock);
+        let authority = ClusterCa::new(consensus.clone(), tls.clone(), keys, life, clock);
         let audit = Audit::new(clock, metrics.cluster.clone());
         let enroller = Enroller::new(EnrollerParts {
             consensus: consensus.clone(),
-            authority: Some(authority.clone()),
+            ca: Some(authority.clone()),
             audit: audit.clone(),
             clock,
             token: None,
@@ -276,10 +277,10 @@ impl Node {
             issuer,
             clock,
             compare_every: None,
-            seats: 0,
+            configured_voters: 0,
             critical_after: Duration::from_secs(8),
-            audit_keep: None,
-            authority: Some(authority.clone()),
+            audit_retention: None,
+            ca: Some(authority.clone()),
             address: OwnAddress::new(consensus.clone(), None, ([127, 0, 0, 1], 0).into()),
             agents: AgentLiveness::new(clock),
         };
@@ -306,7 +307,7 @@ impl Node {
         let files = IdentityFiles::in_data_dir(dir.path());
         let me = applicant(name, &port.1, &files);
         let admitted = match enrol::join(token, &self.rpc, &me).await.unwrap() {
-            Answer::Admitted(admitted) => *admitted,
+            JoinOutcome::Admitted(admitted) => *admitted,
             other => panic!("{}", told(&other)),
         };
         let Admitted { cluster_id, node_id, material, .. } = admitted;
@@ -341,20 +342,20 @@ pub(crate) fn applicant(name: &str, rpc: &str, files: &IdentityFiles) -> Applica
         name,
         rpc,
         http,
-        former: false,
-        understands: SupportedVersions::OWN,
-        datacenter: ToldDatacenter(None),
+        wants_to_form: false,
+        versions: SupportedVersions::OWN,
+        datacenter: ReportedDatacenter(None),
         key: files.joining_key().unwrap(),
     }
 }
 
-pub(crate) fn told(answer: &Answer) -> String {
+pub(crate) fn told(answer: &JoinOutcome) -> String {
     match answer {
-        Answer::Admitted(admitted) => format!("admitted as {}", admitted.node_id),
-        Answer::AgentAdmitted { .. } => "admitted as an agent".to_owned(),
-        Answer::NotMember { promised } => format!("not a member, promised: {promised}"),
-        Answer::NotLeader { rpc } => format!("not the leader, which is at {rpc:?}"),
-        Answer::Refused { code, why } => format!("refused, {code:?}: {why}"),
+        JoinOutcome::Admitted(admitted) => format!("admitted as {}", admitted.node_id),
+        JoinOutcome::AgentAdmitted { .. } => "admitted as an agent".to_owned(),
+        JoinOutcome::NotMember { promised } => format!("not a member, promised: {promised}"),
+        JoinOutcome::NotLeader { rpc } => format!("not the leader, which is at {rpc:?}"),
+        JoinOutcome::Refused { code, why } => format!("refused, {code:?}: {why}"),
     }
 }
 

@@ -55,7 +55,7 @@ async fn a_cluster_that_was_off_until_every_certificate_expired_recovers_by_itse
     let n1 = Node::found("n1", life).await;
     let n2 = n1.admit("n2", &n1.token(1, Duration::from_secs(3600)).await, life).await;
     wait_for("n2 votes", || n1.voters() == 2).await;
-    wait_for("n2 can sign", || n2.authority.sign(&konsuld::cluster::ca::request().unwrap().1, 1, "n1").is_ok()).await;
+    wait_for("n2 can sign", || n2.authority.sign(&konsuld::cluster::ca::new_csr().unwrap().1, 1, "n1").is_ok()).await;
     assert!(writes(&n1, b"before").await);
     let (ids, rpcs) = ([n1.id(), n2.id()], [n1.rpc.clone(), n2.rpc.clone()]);
     let last = ends_ms(&n1).max(ends_ms(&n2));

@@ -63,7 +63,7 @@ async fn a_pin_on_the_old_authority_finds_its_way_over_the_bridge() {
     let key = SealingKey::create().unwrap();
     let first = CaRecord::founded(old.seal([7; 16], (1, Stage::Active), &key, None).unwrap());
     let next = new.seal([7; 16], (2, Stage::Next), &key, Some(&old)).unwrap();
-    let rotated = first.with_next(next).unwrap().with_next_active().unwrap().settled();
+    let rotated = first.with_next(next).unwrap().with_next_active().unwrap().with_active_only();
     let mut alpha = material(&new, 1, "alpha");
     alpha.cross_signed = rotated.bridges();
     let server = Server::start(transport(&alpha)).await;

@@ -2,7 +2,7 @@
 
 use crate::fake::CLUSTER;
 use konsuld::clock::Clock;
-use konsuld::cluster::ca::{Ca, Subject, Term, request};
+use konsuld::cluster::ca::{Ca, IssuePeriod, Subject, new_csr};
 use konsuld::peer::{LocalIdentity, Transport};
 use konsuld::tls::{Material, MemberId, Tls, TlsVersion};
 use std::time::Duration;
@@ -19,11 +19,11 @@ pub(crate) fn authority() -> Ca {
 
 /// Issues a certificate that was made some time ago and is valid for an hour.
 pub(crate) fn issued(ca: &Ca, node_id: u64, name: &str, ago: Duration) -> Material {
-    let (key, csr) = request().unwrap();
+    let (key, csr) = new_csr().unwrap();
     let subject =
         Subject { member: MemberId { cluster_id: CLUSTER, node_id }, name: name.to_owned(), hosts: Vec::new() };
     let issued_ms = now_ms() - u64::try_from(ago.as_millis()).unwrap();
-    let certificate = ca.issue(&csr, &subject, Term { now_ms: issued_ms, life: HOUR }).unwrap();
+    let certificate = ca.issue(&csr, &subject, IssuePeriod { now_ms: issued_ms, lifetime: HOUR }).unwrap();
     Material {
         chain: vec![certificate],
         key: key.into(),

@@ -2,7 +2,7 @@
 
 use futures_util::StreamExt;
 use konsul_state::CheckStatus;
-use konsuld::checks::{Found, Units};
+use konsuld::checks::{CheckResult, Units};
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -101,20 +101,20 @@ async fn a_unit_is_looked_at_as_soon_as_systemd_reports_a_change() {
     tokio::spawn(systemd(connection.clone(), seen));
     let units = Units::on_bus(bus.address.clone());
     let mut watched = units.watch("db.service").await.unwrap();
-    assert_eq!(watched.look().await.unwrap(), Found::passing("db.service: active (running)"));
+    assert_eq!(watched.status().await.unwrap(), CheckResult::passing("db.service: active (running)"));
     state.send_replace(["inactive", "dead", ""]);
     let changed: (&str, BTreeMap<&str, Variant<'_>>, Vec<&str>) =
         ("org.freedesktop.systemd1.Unit", BTreeMap::new(), vec!["ActiveState"]);
     let (path, properties) = ("/org/freedesktop/systemd1/unit/db", "org.freedesktop.DBus.Properties");
     connection.emit_signal(None::<&str>, path, properties, "PropertiesChanged", &changed).await.unwrap();
     tokio::time::timeout(Duration::from_secs(60), watched.changed()).await.expect("the change is reported").unwrap();
-    assert_eq!(watched.look().await.unwrap(), Found::critical("db.service: inactive (dead)"));
+    assert_eq!(watched.status().await.unwrap(), CheckResult::critical("db.service: inactive (dead)"));
 
     // Debian's `postgresql.service` is like this: its program has ended, and the database may or may not run under another unit.
     let expected = "db.service: active (exited), but runs no process, so its state does not show the health of a \
                     service; check db@15-main.service instead";
     for (instance, status) in [("failed", CheckStatus::Critical), ("running", CheckStatus::Warning)] {
         state.send_replace(["active", "exited", instance]);
-        assert_eq!(units.look("db.service").await.unwrap(), Found { status, output: expected.to_owned() });
+        assert_eq!(units.status("db.service").await.unwrap(), CheckResult { status, output: expected.to_owned() });
     }
 }

@@ -45,7 +45,7 @@ fn empty_file(path: &Path) -> File {
 
 /// Returns the header and the bytes of an archive of that state.
 fn archived(dir: &Path, state: &Scratch) -> (Header, Vec<u8>) {
-    let maker = Maker {
+    let maker = Creator {
         cluster_id: [7; 16],
         epoch: 2,
         node: "n1".to_owned(),
@@ -53,7 +53,7 @@ fn archived(dir: &Path, state: &Scratch) -> (Header, Vec<u8>) {
         now_ms: 1_800_000_000_000,
     };
     let content = empty_file(&dir.join("content"));
-    let mut made = make(&state.store().view().unwrap(), maker, content).unwrap();
+    let mut made = create(&state.store().view().unwrap(), maker, content).unwrap();
     let (announced, mut bytes) = (made.bytes(), made.head.clone());
     made.content.read_to_end(&mut bytes).unwrap();
     assert_eq!(to_u64(bytes.len()), announced);
@@ -68,7 +68,7 @@ fn opened(dir: &Path, bytes: &[u8]) -> Result<Archive, ArchiveError> {
 }
 
 fn verified(dir: &Path, bytes: &[u8]) -> Result<Digest, ArchiveError> {
-    Ok(opened(dir, bytes)?.restore_on_trial(dir, u64::MAX)?.digest)
+    Ok(opened(dir, bytes)?.test_restore(dir, u64::MAX)?.digest)
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn an_archive_restores_to_the_state_it_was_made_of_and_leaves_nothing_behind() {
         header.members,
         [ArchivedMember { id: 1, name: "n1".to_owned(), rpc: "h:8300".to_owned(), voter: true }]
     );
-    let restored = archive.restore_on_trial(&work, header.plain_bytes).unwrap();
+    let restored = archive.test_restore(&work, header.plain_bytes).unwrap();
     let view = restored.store().view().unwrap();
     assert_eq!((restored.digest, view.digest().unwrap()), (digest, digest));
     assert_eq!(view.kv_get(b"key/00999").unwrap().0.unwrap().flags, 999);
@@ -97,7 +97,7 @@ fn an_archive_restores_to_the_state_it_was_made_of_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_thousand_flipped_bits_and_cuts_are_all_found_and_called_damage() {
+fn bit_flips_and_truncations_are_reported_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let state = state(dir.path(), 300);
     let (_, bytes) = archived(dir.path(), &state);
@@ -146,14 +146,14 @@ fn an_archive_of_a_newer_version_is_distinguished_from_a_damaged_one() {
 }
 
 #[test]
-fn a_header_that_was_forged_with_a_right_hash_is_found_by_the_trial() {
+fn a_test_restore_detects_a_forged_header_with_a_valid_hash() {
     let dir = tempfile::tempdir().unwrap();
     let state = state(dir.path(), 50);
     let (header, bytes) = archived(dir.path(), &state);
     let content = &bytes[bytes.len() - usize::try_from(header.content_bytes).unwrap()..];
     let forgeries = [
         ("digest", Header { digest: Digest([1; 32]), ..header.clone() }),
-        ("index", Header { last: nowhere(), ..header.clone() }),
+        ("index", Header { last: zero_log_id(), ..header.clone() }),
         ("cluster", Header { cluster_id: [8; 16], ..header.clone() }),
         ("keys", Header { keys: 51, ..header.clone() }),
         ("after its last record", Header { records: header.records - 1, ..header.clone() }),
@@ -172,7 +172,7 @@ fn a_header_that_was_forged_with_a_right_hash_is_found_by_the_trial() {
 fn a_content_beyond_the_limit_is_not_unpacked() {
     let dir = tempfile::tempdir().unwrap();
     let (header, bytes) = archived(dir.path(), &state(dir.path(), 50));
-    let error = opened(dir.path(), &bytes).unwrap().restore_on_trial(dir.path(), header.plain_bytes - 1).unwrap_err();
+    let error = opened(dir.path(), &bytes).unwrap().test_restore(dir.path(), header.plain_bytes - 1).unwrap_err();
     assert!(matches!(error, ArchiveError::TooLarge { bytes, .. } if bytes == header.plain_bytes), "{error}");
     assert_eq!(error.fault(), ArchiveFault::TooLarge);
 }

@@ -3,14 +3,14 @@ use crate::backup::segment::Lineage;
 
 const BASE: Base = Base { cluster_id: [0; 16], epoch: 0, last: 10 };
 
-fn segment(id: u8, previous: u8, (first, last): (u64, u64)) -> Link {
+fn segment(id: u8, previous: u8, (first, last): (u64, u64)) -> SegmentFile {
     let lineage = Lineage { cluster_id: [0; 16], epoch: 0, previous: [previous; 32] };
-    Link { path: format!("/tmp/{id}.kls").into(), head: SegmentHead { lineage, id: [id; 32], first, last } }
+    SegmentFile { path: format!("/tmp/{id}.kls").into(), head: SegmentHead { lineage, id: [id; 32], first, last } }
 }
 
 /// Returns the ids of the segments that continue the log, and the reason why it ends early.
-fn ordered(links: Vec<Link>) -> (Vec<u8>, Option<String>) {
-    let (found, broken) = in_order(BASE, links).unwrap();
+fn ordered(links: Vec<SegmentFile>) -> (Vec<u8>, Option<String>) {
+    let (found, broken) = sort_segments(BASE, links).unwrap();
     (found.iter().map(|link| link.head.id[0]).collect(), broken.map(|broken| broken.to_string()))
 }
 
@@ -29,6 +29,6 @@ fn the_log_ends_before_a_missing_or_replaced_part() {
     assert!(found == [1] && exchanged.as_ref().is_some_and(|why| why.contains("segment 3.kls")), "{exchanged:?}");
     let mut foreign = segment(1, 0, (11, 12));
     foreign.head.lineage.epoch = 1;
-    let error = in_order(BASE, vec![foreign]).unwrap_err().to_string();
+    let error = sort_segments(BASE, vec![foreign]).unwrap_err().to_string();
     assert!(error.contains("another cluster or epoch"), "{error}");
 }

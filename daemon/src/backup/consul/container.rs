@@ -3,7 +3,7 @@
 //! No file is ever completely in memory: the files are streamed to and from unnamed temporary files.
 
 use crate::backup::Origin;
-use crate::backup::consul::state_file::{StateFileError, StateReader, Written};
+use crate::backup::consul::state_file::{FileSummary, StateFileError, StateReader};
 use crate::durable::unnamed_file;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use konsul_api::number::to_u64;
@@ -73,7 +73,7 @@ pub(crate) enum ArchiveError {
     #[error("failed to read snapshot file: unexpected file {name:?} in snapshot")]
     Unexpected { name: String },
     #[error("failed to read snapshot file: {name} appears twice")]
-    Twice { name: &'static str },
+    Duplicate { name: &'static str },
     #[error("failed to read snapshot file: {name} is missing")]
     Missing { name: &'static str },
     #[error("failed to read snapshot file: {name} has {bytes} bytes, at most {max} are accepted")]
@@ -93,7 +93,7 @@ pub(crate) enum ArchiveError {
 }
 
 /// Writes the archive around a finished state file.
-pub(crate) fn pack(meta: &Meta, mut state: File, written: Written, out: impl Write) -> io::Result<()> {
+pub(crate) fn pack(meta: &Meta, mut state: File, written: FileSummary, out: impl Write) -> io::Result<()> {
     let meta = serde_json::to_vec(meta).expect("strings and numbers are JSON");
     let meta_sum: [u8; 32] = Sha256::digest(&meta).into();
     let sums = format!("{}  {META}\n{}  {STATE}\n", hex(&meta_sum), hex(&written.sha256));
@@ -122,7 +122,7 @@ pub(crate) struct Limits {
 
 /// A verified state file. Every byte of the archive is checked before any of its data is used.
 #[derive(Debug)]
-pub(crate) struct Verified {
+pub(crate) struct VerifiedState {
     state: File,
     /// The number of records in it.
     pub(crate) records: u64,
@@ -131,7 +131,7 @@ pub(crate) struct Verified {
     value_bytes_max: u64,
 }
 
-impl Verified {
+impl VerifiedState {
     /// Returns a reader that begins with the first record.
     pub(crate) fn reader(mut self) -> Result<StateReader<BufReader<File>>, ArchiveError> {
         self.state.seek(SeekFrom::Start(0)).map_err(|source| ArchiveError::Read { source })?;
@@ -141,7 +141,7 @@ impl Verified {
 }
 
 /// Unpacks an archive and verifies all of its content.
-pub(crate) fn unpack(mut archive: File, work_dir: &Path, limits: Limits) -> Result<Verified, ArchiveError> {
+pub(crate) fn unpack(mut archive: File, work_dir: &Path, limits: Limits) -> Result<VerifiedState, ArchiveError> {
     let read = |source| ArchiveError::Read { source };
     archive.seek(SeekFrom::Start(0)).map_err(read)?;
     check_magic(&mut archive)?;
@@ -155,9 +155,9 @@ pub(crate) fn unpack(mut archive: File, work_dir: &Path, limits: Limits) -> Resu
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
         let is_file = entry.header().entry_type().is_file();
         match name.as_str() {
-            META if is_file => once(META, &mut meta, || small(META, entry))?,
-            STATE if is_file => once(STATE, &mut state, || spool(entry, work_dir, limits.state_bytes_max))?,
-            SUMS if is_file => once(SUMS, &mut sums, || small(SUMS, entry))?,
+            META if is_file => read_once(META, &mut meta, || read_small_file(META, entry))?,
+            STATE if is_file => read_once(STATE, &mut state, || spool(entry, work_dir, limits.state_bytes_max))?,
+            SUMS if is_file => read_once(SUMS, &mut sums, || read_small_file(SUMS, entry))?,
             _ => return Err(ArchiveError::Unexpected { name }),
         }
     }
@@ -176,30 +176,30 @@ pub(crate) fn unpack(mut archive: File, work_dir: &Path, limits: Limits) -> Resu
         cluster_id: meta.cluster_id.and_then(|id| id.parse().ok()).map(uuid::Uuid::into_bytes),
         index: meta.index,
     };
-    check_records(Verified { state, records: 0, origin, value_bytes_max: limits.value_bytes_max })
+    check_records(VerifiedState { state, records: 0, origin, value_bytes_max: limits.value_bytes_max })
 }
 
 /// Reads a file of the archive. Fails if the archive contains it twice.
-fn once<T>(
+fn read_once<T>(
     name: &'static str,
     place: &mut Option<T>,
     take: impl FnOnce() -> Result<T, ArchiveError>,
 ) -> Result<(), ArchiveError> {
     if place.is_some() {
-        return Err(ArchiveError::Twice { name });
+        return Err(ArchiveError::Duplicate { name });
     }
     *place = Some(take()?);
     Ok(())
 }
 
 /// Verifies every record, and returns to the first one.
-fn check_records(unchecked: Verified) -> Result<Verified, ArchiveError> {
+fn check_records(unchecked: VerifiedState) -> Result<VerifiedState, ArchiveError> {
     let failed = |source| ArchiveError::State { source };
     let (value_bytes_max, origin) = (unchecked.value_bytes_max, unchecked.origin);
     let again = unchecked.state.try_clone().map_err(|source| ArchiveError::Read { source })?;
     let mut reader = unchecked.reader()?;
     while reader.next().map_err(failed)?.is_some() {}
-    Ok(Verified { state: again, records: reader.records, origin, value_bytes_max })
+    Ok(VerifiedState { state: again, records: reader.records, origin, value_bytes_max })
 }
 
 /// Returns Go's error texts if the file is not gzipped.
@@ -215,7 +215,7 @@ fn check_magic(archive: &mut File) -> Result<(), ArchiveError> {
     Err(ArchiveError::NotGzip { why })
 }
 
-fn small(name: &'static str, entry: impl Read) -> Result<Vec<u8>, ArchiveError> {
+fn read_small_file(name: &'static str, entry: impl Read) -> Result<Vec<u8>, ArchiveError> {
     let mut content = Vec::new();
     entry.take(SMALL_BYTES_MAX + 1).read_to_end(&mut content).map_err(|source| ArchiveError::Read { source })?;
     let bytes = to_u64(content.len());
@@ -297,14 +297,14 @@ mod tests {
         out
     }
 
-    fn unpacked(dir: &Path, archive: &[u8]) -> Result<Verified, ArchiveError> {
+    fn unpacked(dir: &Path, archive: &[u8]) -> Result<VerifiedState, ArchiveError> {
         let mut file = unnamed_file(dir).unwrap();
         file.write_all(archive).unwrap();
         unpack(file, dir, LIMITS)
     }
 
     #[test]
-    fn an_archive_is_taken_apart_as_it_was_packed_and_leaves_no_file() {
+    fn an_archive_round_trips_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let verified = unpacked(dir.path(), &packed(dir.path(), 1000)).unwrap();
         assert_eq!(verified.records, 1000);
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn the_container_is_consuls() {
+    fn the_container_has_consuls_format() {
         let dir = tempfile::tempdir().unwrap();
         let archive = packed(dir.path(), 1);
         let mut tar = tar::Archive::new(GzDecoder::new(&archive[..]));
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_has_consuls_text() {
+    fn garbage_is_refused_with_consuls_error() {
         let dir = tempfile::tempdir().unwrap();
         let error = |archive: &[u8]| unpacked(dir.path(), archive).unwrap_err().to_string();
         assert_eq!(error(b"garbage"), "failed to decompress snapshot: unexpected EOF");
@@ -373,7 +373,7 @@ mod tests {
         }
         assert!(matches!(error(&[(Regular, "other", b"")]), ArchiveError::Unexpected { .. }));
         let twice = error(&[(Regular, META, b"{}"), (Regular, META, b"{}")]);
-        assert!(matches!(twice, ArchiveError::Twice { name: META }), "{twice:?}");
+        assert!(matches!(twice, ArchiveError::Duplicate { name: META }), "{twice:?}");
     }
 
     #[test]
@@ -412,11 +412,11 @@ mod tests {
         let mut file = unnamed_file(dir.path()).unwrap();
         let state = b"\x82\xa9LastIndex";
         file.write_all(state).unwrap();
-        let written = Written { bytes: to_u64(state.len()), sha256: Sha256::digest(state).into() };
+        let written = FileSummary { bytes: to_u64(state.len()), sha256: Sha256::digest(state).into() };
         let mut out = Vec::new();
         pack(&meta(written.bytes), file, written, &mut out).unwrap();
         let error = unpacked(dir.path(), &out).unwrap_err();
-        assert!(matches!(error, ArchiveError::State { source: StateFileError::Foreign }), "{error:?}");
+        assert!(matches!(error, ArchiveError::State { source: StateFileError::BadMagic }), "{error:?}");
     }
 
     #[test]

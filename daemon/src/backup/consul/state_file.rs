@@ -26,7 +26,7 @@ pub(crate) enum StateFileError {
         "state.bin was not written by Konsul: an archive of Consul itself cannot be restored; \
          use `consul kv export` there and `konsulctl kv import` here"
     )]
-    Foreign,
+    BadMagic,
     #[error("state.bin has format {found}, this version reads format {VERSION}: upgrade this node")]
     Version { found: u32 },
     #[error("state.bin is damaged at record {record}: {what}")]
@@ -47,7 +47,7 @@ pub(crate) struct StateWriter<W> {
 
 /// Length and hash of a finished state file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Written {
+pub(crate) struct FileSummary {
     pub(crate) bytes: u64,
     pub(crate) sha256: [u8; 32],
 }
@@ -71,13 +71,13 @@ impl<W: Write> StateWriter<W> {
         Ok(())
     }
 
-    pub(crate) fn finish(mut self) -> io::Result<Written> {
+    pub(crate) fn finish(mut self) -> io::Result<FileSummary> {
         self.put(&[TRAILER])?;
         self.put(&self.records.to_le_bytes())?;
         let content: [u8; 32] = self.hash.clone().finalize().into();
         self.put(&content)?;
         self.out.flush()?;
-        Ok(Written { bytes: self.bytes, sha256: self.hash.finalize().into() })
+        Ok(FileSummary { bytes: self.bytes, sha256: self.hash.finalize().into() })
     }
 
     fn field(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -111,7 +111,7 @@ impl<R: Read> StateReader<R> {
         let mut magic = [0; MAGIC.len()];
         match reader.fill(&mut magic, "magic") {
             Ok(()) if magic == MAGIC => {}
-            Ok(()) | Err(StateFileError::Damaged { .. }) => return Err(StateFileError::Foreign),
+            Ok(()) | Err(StateFileError::Damaged { .. }) => return Err(StateFileError::BadMagic),
             Err(error) => return Err(error),
         }
         let mut version = [0; 4];
@@ -221,7 +221,7 @@ mod tests {
     use crate::mangled::survive;
     use konsul_state::Index;
 
-    pub(crate) fn written(keys: &[&str]) -> (Vec<u8>, Written) {
+    pub(crate) fn written(keys: &[&str]) -> (Vec<u8>, FileSummary) {
         let mut bytes = Vec::new();
         let mut writer = StateWriter::start(&mut bytes).unwrap();
         for key in keys {
@@ -275,8 +275,8 @@ mod tests {
 
     #[test]
     fn files_of_other_programs_and_of_newer_versions_are_distinguished() {
-        assert!(matches!(read(b"\x82\xa9Timestamp").unwrap_err(), StateFileError::Foreign));
-        assert!(matches!(read(b"x").unwrap_err(), StateFileError::Foreign));
+        assert!(matches!(read(b"\x82\xa9Timestamp").unwrap_err(), StateFileError::BadMagic));
+        assert!(matches!(read(b"x").unwrap_err(), StateFileError::BadMagic));
         let newer = [&MAGIC[..], &2u32.to_le_bytes()].concat();
         assert!(matches!(read(&newer).unwrap_err(), StateFileError::Version { found: 2 }));
     }

@@ -18,7 +18,7 @@ fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
 
 #[test]
 fn a_segment_is_read_as_it_was_made() {
-    let (file, facts) = make_segment(FIRST, &entries(5..=9)).unwrap();
+    let (file, facts) = create_segment(FIRST, &entries(5..=9)).unwrap();
     let head = read_segment_head(&file).unwrap();
     assert_eq!((head.lineage, Digest(head.id).to_string()), (FIRST, facts.id));
     assert_eq!((head.first, head.last, facts.first, facts.last), (5, 9, 5, 9));
@@ -27,7 +27,7 @@ fn a_segment_is_read_as_it_was_made() {
 
 #[test]
 fn a_byte_that_was_changed_or_is_missing_is_found() {
-    let (file, _) = make_segment(FIRST, &entries(5..=7)).unwrap();
+    let (file, _) = create_segment(FIRST, &entries(5..=7)).unwrap();
     for at in 0..file.len() {
         let mut changed = file.clone();
         changed[at] ^= 0x10;

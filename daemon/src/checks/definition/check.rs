@@ -1,8 +1,8 @@
 //! The definition of a check.
 
-use super::{HttpProbe, Job, Located, Probe, Thresholds, Tls, Wrong, invalid, possible, status_word};
+use super::{HttpProbe, Job, JsonError, Located, Probe, Thresholds, Tls, feasibility, invalid, status_word};
 use crate::go_format::json::Value;
-use crate::go_format::object::{self, JsonType as _, Members, Names, Nanos, Object, Place};
+use crate::go_format::object::{self, FieldContext, FieldList, JsonType as _, NameMatching, Nanos, Object};
 use konsul_state::CheckStatus;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -66,102 +66,102 @@ pub(super) struct CheckOfService(pub(super) CheckFields);
 
 /// A check of the host, or of a service that is defined elsewhere.
 #[derive(Debug, Default)]
-pub(super) struct CheckAlone(CheckFields);
+pub(super) struct StandaloneCheck(CheckFields);
 
 impl Object<'_> for CheckOfService {
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("CheckID", &mut self.0.check_id, "Distinguishes the checks of one host.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("CheckID", &mut self.0.check_id, "Distinguishes the checks of one host.");
         list.in_files("ID", &mut self.0.id);
         // As in Consul, neither has an effect: the check belongs to the service around it.
         list.in_files("ServiceID", &mut String::new());
         list.in_files("Token", &mut String::new());
-        self.0.members(list);
+        self.0.common_fields(list);
     }
 }
 
-impl Object<'_> for CheckAlone {
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("ID", &mut self.0.id, "Distinguishes the checks of one host. Default: the name.");
+impl Object<'_> for StandaloneCheck {
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("ID", &mut self.0.id, "Distinguishes the checks of one host. Default: the name.");
         list.in_files("CheckID", &mut self.0.check_id);
-        list.member("ServiceID", &mut self.0.service_id, "The service that it belongs to. Default: the host.");
+        list.field("ServiceID", &mut self.0.service_id, "The service that it belongs to. Default: the host.");
         list.ignored::<String>(&["Token"]);
         list.scope();
         list.require(&["Name"]);
-        self.0.members(list);
+        self.0.common_fields(list);
     }
 }
 
 impl CheckFields {
     /// The fields that every check may have.
-    fn members(&mut self, list: &mut Members<'_>) {
+    fn common_fields(&mut self, list: &mut FieldList<'_>) {
         let statuses = CheckStatus::ALL.map(CheckStatus::word);
-        list.member("Name", &mut self.name, "A name for display.");
-        list.member("Notes", &mut self.notes, "Free text.");
+        list.field("Name", &mut self.name, "A name for display.");
+        list.field("Notes", &mut self.notes, "Free text.");
         list.one_of("Status", &mut self.status, &statuses, "The status until the first result. Default: critical.");
-        list.member("HTTP", &mut self.http.url, "A URL that is requested.");
-        list.member("Method", &mut self.http.method, "The method of this request. Default: GET.");
-        list.member("Header", &mut self.http.header, "Additional headers of this request, each with its values.");
-        list.member("Body", &mut self.http.body, "The body of this request.");
-        list.member("DisableRedirects", &mut self.http.disable_redirects, "Do not follow redirects.");
-        list.member("TCP", &mut self.tcp, "`host:port` that accepts connections.");
-        list.member("TCPUseTLS", &mut self.tcp_uses_tls, "Also make a TLS handshake.");
-        list.member("UDP", &mut self.udp, "`host:port` that does not refuse datagrams.");
-        list.member("GRPC", &mut self.grpc, "`host:port/service` with the health service of gRPC.");
-        list.member("GRPCUseTLS", &mut self.grpc_uses_tls, "Connect over TLS.");
-        list.member("H2PING", &mut self.h2ping, "`host:port` that answers an HTTP/2 ping.");
-        list.member("H2PingUseTLS", &mut self.h2ping_uses_tls, "Connect over TLS. Default: true.");
-        list.member("TLSSkipVerify", &mut self.tls.skip_verify, "Accept any certificate.");
-        list.member("TLSServerName", &mut self.tls.server_name, "The name that the certificate must have.");
-        list.member("Args", &mut self.args, "A command and its arguments. Off by default: `agent.script_checks`.");
-        list.member("ScriptArgs", &mut self.script_args, "Another name of `Args`.");
-        list.member("AliasNode", &mut self.alias_node, "The host whose status the check copies.");
-        list.member("AliasService", &mut self.alias_service, "The id of the service whose status the check copies.");
-        list.member("Unit", &mut self.unit, "A systemd unit, such as `postgresql@15-main.service`.");
-        list.member("OSService", &mut self.os_service, "Consul's name of `Unit`.");
-        list.member("DockerContainerID", &mut self.docker_container_id, "Not supported; leave it out.");
+        list.field("HTTP", &mut self.http.url, "A URL that is requested.");
+        list.field("Method", &mut self.http.method, "The method of this request. Default: GET.");
+        list.field("Header", &mut self.http.header, "Additional headers of this request, each with its values.");
+        list.field("Body", &mut self.http.body, "The body of this request.");
+        list.field("DisableRedirects", &mut self.http.disable_redirects, "Do not follow redirects.");
+        list.field("TCP", &mut self.tcp, "`host:port` that accepts connections.");
+        list.field("TCPUseTLS", &mut self.tcp_uses_tls, "Also make a TLS handshake.");
+        list.field("UDP", &mut self.udp, "`host:port` that does not refuse datagrams.");
+        list.field("GRPC", &mut self.grpc, "`host:port/service` with the health service of gRPC.");
+        list.field("GRPCUseTLS", &mut self.grpc_uses_tls, "Connect over TLS.");
+        list.field("H2PING", &mut self.h2ping, "`host:port` that answers an HTTP/2 ping.");
+        list.field("H2PingUseTLS", &mut self.h2ping_uses_tls, "Connect over TLS. Default: true.");
+        list.field("TLSSkipVerify", &mut self.tls.skip_verify, "Accept any certificate.");
+        list.field("TLSServerName", &mut self.tls.server_name, "The name that the certificate must have.");
+        list.field("Args", &mut self.args, "A command and its arguments. Off by default: `agent.script_checks`.");
+        list.field("ScriptArgs", &mut self.script_args, "Another name of `Args`.");
+        list.field("AliasNode", &mut self.alias_node, "The host whose status the check copies.");
+        list.field("AliasService", &mut self.alias_service, "The id of the service whose status the check copies.");
+        list.field("Unit", &mut self.unit, "A systemd unit, such as `postgresql@15-main.service`.");
+        list.field("OSService", &mut self.os_service, "Consul's name of `Unit`.");
+        list.field("DockerContainerID", &mut self.docker_container_id, "Not supported; leave it out.");
         list.ignored::<String>(&["Shell"]);
-        list.member("Interval", &mut self.interval, "The time between two probes.");
-        list.member("Timeout", &mut self.timeout, "A probe that takes longer fails.");
-        list.member("TTL", &mut self.ttl, "A client reports at least this often.");
+        list.field("Interval", &mut self.interval, "The time between two probes.");
+        list.field("Timeout", &mut self.timeout, "A probe that takes longer fails.");
+        list.field("TTL", &mut self.ttl, "A client reports at least this often.");
         let Thresholds { success_before_passing, failures_before_warning, failures_before_critical } =
             &mut self.thresholds;
         let about = "Consecutive results until the check gets this status.";
-        list.member_as::<i64, _>("SuccessBeforePassing", success_before_passing, count, about);
-        list.member_as::<i64, _>("FailuresBeforeWarning", failures_before_warning, count, about);
-        list.member_as::<i64, _>("FailuresBeforeCritical", failures_before_critical, count, about);
+        list.field_as::<i64, _>("SuccessBeforePassing", success_before_passing, count, about);
+        list.field_as::<i64, _>("FailuresBeforeWarning", failures_before_warning, count, about);
+        list.field_as::<i64, _>("FailuresBeforeCritical", failures_before_critical, count, about);
         let about = "Deregister the service after it was critical for this time.";
-        list.member("DeregisterCriticalServiceAfter", &mut self.deregister_after, about);
-        list.member("OutputMaxSize", &mut self.output_bytes, "Bytes of the output that are kept, at most 4096.");
+        list.field("DeregisterCriticalServiceAfter", &mut self.deregister_after, about);
+        list.field("OutputMaxSize", &mut self.output_bytes, "Bytes of the output that are kept, at most 4096.");
     }
 }
 
 /// Reads a number of results. An impossible one counts as zero.
-fn count(value: Value<'_>, place: Place) -> Result<u32, Wrong> {
+fn count(value: Value<'_>, place: FieldContext) -> Result<u32, JsonError> {
     Ok(u32::try_from(i64::read(value, place)?).unwrap_or(0))
 }
 
 /// The shortest interval of a check. A shorter interval in a definition is raised to it.
-const INTERVAL_MIN: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The timeout of a probe if the definition has none.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The default size, and the maximum, of the output that is kept of a check.
 const OUTPUT_BYTES_MAX: usize = 4096;
 
 impl CheckDefinition {
     /// Reads a check from the body of a request.
-    pub fn parse(text: &[u8]) -> Result<CheckDefinition, Wrong> {
-        CheckDefinition::alone(object::read_as(text, Names::Definition)?)
+    pub fn parse(text: &[u8]) -> Result<CheckDefinition, JsonError> {
+        CheckDefinition::standalone(object::read_as(text, NameMatching::Definition)?)
     }
 
     /// Returns the JSON schema of this body.
     pub(crate) fn schema() -> serde_json::Value {
-        CheckAlone::schema()
+        StandaloneCheck::schema()
     }
 
     /// Checks the values of a check that is not defined inside a service.
-    pub(super) fn alone(written: Located<'_, CheckAlone>) -> Result<CheckDefinition, Wrong> {
-        let Located { fields: CheckAlone(fields), table } = written;
+    pub(super) fn standalone(written: Located<'_, StandaloneCheck>) -> Result<CheckDefinition, JsonError> {
+        let Located { fields: StandaloneCheck(fields), table } = written;
         if fields.name.is_empty() {
             return Err(invalid(table, "Name", "Missing check name"));
         }
@@ -174,7 +174,7 @@ impl CheckDefinition {
 
 impl CheckFields {
     /// Returns the definition. It has no status if the status is unknown.
-    pub(super) fn definition(&self, table: Value<'_>) -> Result<CheckDefinition, Wrong> {
+    pub(super) fn definition(&self, table: Value<'_>) -> Result<CheckDefinition, JsonError> {
         let job = self.job().map_err(|why| invalid(table, "", format!("Invalid check: {why}")))?;
         Ok(CheckDefinition {
             id: if self.id.is_empty() { &self.check_id } else { &self.id }.clone(),
@@ -187,7 +187,7 @@ impl CheckFields {
     }
 
     /// Rejects an unknown status with the message `text`.
-    pub(super) fn refuse_status(&self, table: Value<'_>, text: &str) -> Result<(), Wrong> {
+    pub(super) fn refuse_status(&self, table: Value<'_>, text: &str) -> Result<(), JsonError> {
         let is_known = self.status.is_empty() || CheckStatus::from_word(&self.status).is_some();
         if is_known { Ok(()) } else { Err(invalid(table, "Status", text)) }
     }
@@ -223,13 +223,13 @@ impl CheckFields {
         };
         let output_bytes = usize::try_from(self.output_bytes);
         let output_bytes = output_bytes.map_err(|_negative| "MaxOutputMaxSize must be positive")?;
-        if let Some(why) = possible::refusal(&probe) {
+        if let Some(why) = feasibility::refusal(&probe) {
             return Err(format!("{why}; this check could never pass"));
         }
-        let usual = if let Probe::Script { .. } = probe { SCRIPT_TIMEOUT } else { TIMEOUT };
+        let usual = if let Probe::Script { .. } = probe { SCRIPT_TIMEOUT } else { DEFAULT_TIMEOUT };
         Ok(Job {
             probe,
-            interval: if interval.is_zero() { interval } else { interval.max(INTERVAL_MIN) },
+            interval: if interval.is_zero() { interval } else { interval.max(CHECK_INTERVAL_MIN) },
             timeout: if timeout.is_zero() { usual } else { timeout },
             thresholds: self.thresholds,
             deregister_after: self.deregister_after.into(),
@@ -269,14 +269,16 @@ impl CheckFields {
             grpc,
             given(&self.h2ping).map(|address| Probe::H2Ping { address, tls: pings_with_tls.then(|| tls.clone()) }),
             is_alias.then(alias),
-            given(&self.unit).or_else(|| given(&self.os_service)).map(|unit| Probe::Unit { unit: with_type(unit) }),
+            given(&self.unit)
+                .or_else(|| given(&self.os_service))
+                .map(|unit| Probe::Unit { unit: with_unit_suffix(unit) }),
         ];
         found.into_iter().flatten().collect()
     }
 }
 
 /// Adds `.service` to a unit name without a type, as `systemctl` does.
-fn with_type(unit: String) -> String {
+fn with_unit_suffix(unit: String) -> String {
     if unit.contains('.') { unit } else { format!("{unit}.service") }
 }
 
@@ -285,7 +287,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<CheckDefinition, String> {
-        CheckDefinition::parse(text.as_bytes()).map_err(|wrong| wrong.for_clients())
+        CheckDefinition::parse(text.as_bytes()).map_err(|wrong| wrong.client_message())
     }
 
     #[test]
@@ -309,11 +311,11 @@ mod tests {
         }
         let check = parse(r#"{"ID":"b","Name":"a","Interval":"10ms","TCP":"h:1","Status":"passing"}"#).unwrap();
         assert_eq!((check.id.as_str(), check.status), ("b", Some(CheckStatus::Passing)));
-        assert_eq!((check.job.interval, check.job.timeout), (INTERVAL_MIN, TIMEOUT));
+        assert_eq!((check.job.interval, check.job.timeout), (CHECK_INTERVAL_MIN, DEFAULT_TIMEOUT));
     }
 
     #[test]
-    fn a_check_that_makes_no_sense_is_refused_with_consuls_text() {
+    fn an_invalid_check_is_refused_with_consuls_error() {
         let table = [
             ("", "Request decode failed: EOF"),
             (r#"{"TTL":"5s"}"#, "Missing check name"),

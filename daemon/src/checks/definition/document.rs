@@ -1,10 +1,10 @@
 //! Files with definitions, in JSON, TOML or HCL. Each is converted to one JSON document that remembers where its values stand in
 //! the file.
 
-use super::check::CheckAlone;
+use super::check::StandaloneCheck;
 use super::service::ServiceFields;
-use super::{CheckDefinition, Located, ServiceDefinition, Wrong};
-use crate::go_format::object::{self, Members, Names, Object};
+use super::{CheckDefinition, JsonError, Located, ServiceDefinition};
+use crate::go_format::object::{self, FieldList, NameMatching, Object};
 use konsul_api::hcl;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,7 +23,7 @@ pub(crate) struct Document {
 /// A file that cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
-pub(crate) struct Unreadable {
+pub(crate) struct DocumentError {
     /// The line of the mistake, counted from 1.
     pub(crate) line: usize,
     pub(crate) why: String,
@@ -31,23 +31,23 @@ pub(crate) struct Unreadable {
 
 impl Document {
     /// Parses a file by its extension: `json`, `toml` or `hcl`. Returns `None` for any other extension.
-    pub(crate) fn parse(extension: &str, text: &str) -> Option<Result<Document, Unreadable>> {
+    pub(crate) fn parse(extension: &str, text: &str) -> Option<Result<Document, DocumentError>> {
         // A comment would otherwise continue to the end of a file whose lines end with a carriage return alone.
         let with_line_feeds = (!text.contains('\n')).then(|| text.replace('\r', "\n"));
         let text = with_line_feeds.as_deref().unwrap_or(text);
         let converted = match extension.to_ascii_lowercase().as_str() {
             "json" | "toml" | "hcl" if text.trim().is_empty() => return Some(Ok(Document::default())),
-            "json" => of_json(text),
-            "toml" => of_toml(text),
+            "json" => from_json(text),
+            "toml" => from_toml(text),
             // Programs that write HCL often write JSON, which Consul accepts in these files as well.
-            "hcl" if text.trim_start().starts_with('{') => of_json(text),
-            "hcl" => of_hcl(text),
+            "hcl" if text.trim_start().starts_with('{') => from_json(text),
+            "hcl" => from_hcl(text),
             _other => return None,
         };
         Some(converted.and_then(|converted| {
             read(&converted.json).map_err(|wrong| {
                 let line = converted.line(text, wrong.offset(&converted.json));
-                Unreadable { line, why: explained(&wrong) }
+                DocumentError { line, why: error_message(&wrong) }
             })
         }))
     }
@@ -57,56 +57,57 @@ impl Document {
 #[derive(Debug, Default)]
 struct File<'j> {
     services: [Vec<Located<'j, ServiceFields<'j>>>; 2],
-    checks: [Vec<Located<'j, CheckAlone>>; 2],
+    checks: [Vec<Located<'j, StandaloneCheck>>; 2],
 }
 
 impl<'j> Object<'j> for File<'j> {
     const NAME: &'static str = "File";
 
-    fn members(&mut self, list: &mut Members<'j>) {
+    fn fields(&mut self, list: &mut FieldList<'j>) {
         let File { services: [service, services], checks: [check, checks] } = self;
-        list.member("Service", service, "A service.");
-        list.member("Services", services, "Several services.");
-        list.member("Check", check, "A check.");
-        list.member("Checks", checks, "Several checks.");
+        list.field("Service", service, "A service.");
+        list.field("Services", services, "Several services.");
+        list.field("Check", check, "A check.");
+        list.field("Checks", checks, "Several checks.");
     }
 }
 
 /// Explains an unknown field: settings of the node do not belong in these files.
-const SETTINGS: &str = "this file can only define services and checks; settings of the node belong into konsul.toml";
+const SETTINGS_HINT: &str =
+    "this file can only define services and checks; settings of the node belong into konsul.toml";
 
-fn read(json: &[u8]) -> Result<Document, Wrong> {
-    let file: File<'_> = object::read_as(json, Names::File)?;
-    let services = file.services.into_iter().flatten().map(|service| ServiceDefinition::checked(service, true));
-    let checks = file.checks.into_iter().flatten().map(CheckDefinition::alone);
+fn read(json: &[u8]) -> Result<Document, JsonError> {
+    let file: File<'_> = object::read_as(json, NameMatching::File)?;
+    let services = file.services.into_iter().flatten().map(|service| ServiceDefinition::validated(service, true));
+    let checks = file.checks.into_iter().flatten().map(CheckDefinition::standalone);
     Ok(Document { services: services.collect::<Result<_, _>>()?, checks: checks.collect::<Result<_, _>>()? })
 }
 
 /// Returns the message for a mistake in a file.
-fn explained(wrong: &Wrong) -> String {
-    let why = wrong.in_words();
+fn error_message(wrong: &JsonError) -> String {
+    let why = wrong.plain_message();
     // Files for Consul may also contain settings of its agent.
-    if wrong.is_unknown_member_of(File::NAME) { format!("{why}; {SETTINGS}") } else { why }
+    if wrong.is_unknown_field_of(File::NAME) { format!("{why}; {SETTINGS_HINT}") } else { why }
 }
 
 /// A file that was converted to JSON.
 #[derive(Debug, Default)]
-struct Converted {
+struct ConvertedJson {
     json: Vec<u8>,
     /// Pairs of (offset in the JSON, offset in the file), one for each value. The offsets in the JSON ascend.
-    places: Vec<(usize, usize)>,
+    offsets: Vec<(usize, usize)>,
 }
 
-impl Converted {
+impl ConvertedJson {
     /// Returns the line of the file from which this part of the JSON comes.
     fn line(&self, text: &str, at: usize) -> usize {
-        let behind = self.places.partition_point(|(json, _)| *json <= at);
-        let offset = behind.checked_sub(1).map_or(0, |last| self.places[last].1);
+        let behind = self.offsets.partition_point(|(json, _)| *json <= at);
+        let offset = behind.checked_sub(1).map_or(0, |last| self.offsets[last].1);
         line_of(text, offset)
     }
 
-    fn place(&mut self, span: Option<Range<usize>>) {
-        self.places.push((self.json.len(), span.map_or(0, |span| span.start)));
+    fn record_offset(&mut self, span: Option<Range<usize>>) {
+        self.offsets.push((self.json.len(), span.map_or(0, |span| span.start)));
     }
 
     fn scalar(&mut self, value: &(impl serde::Serialize + ?Sized)) {
@@ -114,12 +115,12 @@ impl Converted {
     }
 
     /// Writes items in brackets: `[…]` or `{…}`.
-    fn enclosed<T>(
+    fn write_bracketed<T>(
         &mut self,
         brackets: [u8; 2],
         items: impl IntoIterator<Item = T>,
-        mut write: impl FnMut(&mut Converted, T) -> Result<(), Unreadable>,
-    ) -> Result<(), Unreadable> {
+        mut write: impl FnMut(&mut ConvertedJson, T) -> Result<(), DocumentError>,
+    ) -> Result<(), DocumentError> {
         self.json.push(brackets[0]);
         for (at, item) in items.into_iter().enumerate() {
             if at > 0 {
@@ -141,37 +142,37 @@ fn line_of(text: &str, offset: usize) -> usize {
     1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
 }
 
-fn of_json(text: &str) -> Result<Converted, Unreadable> {
+fn from_json(text: &str) -> Result<ConvertedJson, DocumentError> {
     // These messages name a line; Go's messages do not.
     if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
         let why = error.to_string();
         let why = why.split(" at line ").next().unwrap_or_default();
-        return Err(Unreadable { line: error.line().max(1), why: format!("not valid JSON: {why}") });
+        return Err(DocumentError { line: error.line().max(1), why: format!("not valid JSON: {why}") });
     }
     let line_starts = text.bytes().enumerate().filter(|(_, byte)| *byte == b'\n').map(|(at, _)| at + 1);
-    let places = std::iter::once(0).chain(line_starts).map(|at| (at, at)).collect();
-    Ok(Converted { json: text.as_bytes().to_vec(), places })
+    let offsets = std::iter::once(0).chain(line_starts).map(|at| (at, at)).collect();
+    Ok(ConvertedJson { json: text.as_bytes().to_vec(), offsets })
 }
 
-fn of_toml(text: &str) -> Result<Converted, Unreadable> {
-    let document = DeTable::parse(text).map_err(|error| Unreadable {
+fn from_toml(text: &str) -> Result<ConvertedJson, DocumentError> {
+    let document = DeTable::parse(text).map_err(|error| DocumentError {
         line: line_of(text, error.span().map_or(0, |span| span.start)),
         why: format!("not valid TOML: {}", error.message().replace('\n', "; ")),
     })?;
-    let mut to = Converted::default();
+    let mut to = ConvertedJson::default();
     toml_table(&mut to, document.get_ref())?;
     Ok(to)
 }
 
-fn toml_table(to: &mut Converted, table: &DeTable<'_>) -> Result<(), Unreadable> {
-    to.enclosed(*b"{}", table, |to, (name, value)| {
+fn toml_table(to: &mut ConvertedJson, table: &DeTable<'_>) -> Result<(), DocumentError> {
+    to.write_bracketed(*b"{}", table, |to, (name, value)| {
         to.name(name.get_ref());
         toml_value(to, value)
     })
 }
 
-fn toml_value(to: &mut Converted, value: &Spanned<DeValue<'_>>) -> Result<(), Unreadable> {
-    to.place(Some(value.span()));
+fn toml_value(to: &mut ConvertedJson, value: &Spanned<DeValue<'_>>) -> Result<(), DocumentError> {
+    to.record_offset(Some(value.span()));
     match value.get_ref() {
         DeValue::String(text) => to.scalar(text.as_ref()),
         DeValue::Boolean(flag) => to.scalar(flag),
@@ -182,34 +183,34 @@ fn toml_value(to: &mut Converted, value: &Spanned<DeValue<'_>>) -> Result<(), Un
         },
         DeValue::Float(number) => to.scalar(&number.to_string()),
         DeValue::Datetime(date) => to.scalar(&date.to_string()),
-        DeValue::Array(items) => return to.enclosed(*b"[]", items.iter(), toml_value),
+        DeValue::Array(items) => return to.write_bracketed(*b"[]", items.iter(), toml_value),
         DeValue::Table(table) => return toml_table(to, table),
     }
     Ok(())
 }
 
-fn of_hcl(text: &str) -> Result<Converted, Unreadable> {
-    let members = hcl::parse(text, hcl::Dialect::Definitions).map_err(|hcl::SyntaxError { at, why }| Unreadable {
+fn from_hcl(text: &str) -> Result<ConvertedJson, DocumentError> {
+    let fields = hcl::parse(text, hcl::Dialect::Definitions).map_err(|hcl::SyntaxError { at, why }| DocumentError {
         line: line_of(text, at),
         why: format!("not valid HCL: {why}"),
     })?;
-    let mut to = Converted::default();
-    hcl_object(&mut to, &members)?;
+    let mut to = ConvertedJson::default();
+    hcl_object(&mut to, &fields)?;
     Ok(to)
 }
 
 /// Writes an object. Blocks and lists with the same name are joined into one list. If other values share a name, the last one counts.
-fn hcl_object(to: &mut Converted, members: &[(String, hcl::Value)]) -> Result<(), Unreadable> {
+fn hcl_object(to: &mut ConvertedJson, fields: &[(String, hcl::Value)]) -> Result<(), DocumentError> {
     let mut named: BTreeMap<&str, Vec<&hcl::Value>> = BTreeMap::new();
-    for (name, value) in members {
+    for (name, value) in fields {
         named.entry(name).or_default().push(value);
     }
-    to.enclosed(*b"{}", named, |to, (name, values)| {
+    to.write_bracketed(*b"{}", named, |to, (name, values)| {
         to.name(name);
         let parts: Option<Vec<_>> = values.iter().copied().map(hcl_elements).collect();
         match (values.as_slice(), parts) {
             ([last], _) | ([.., last], None) => hcl_value(to, last),
-            (_, parts) => to.enclosed(*b"[]", parts.into_iter().flatten().flatten(), hcl_value),
+            (_, parts) => to.write_bracketed(*b"[]", parts.into_iter().flatten().flatten(), hcl_value),
         }
     })
 }
@@ -223,16 +224,16 @@ fn hcl_elements(value: &hcl::Value) -> Option<&[hcl::Value]> {
     }
 }
 
-fn hcl_value(to: &mut Converted, value: &hcl::Value) -> Result<(), Unreadable> {
-    to.place(Some(value.at..value.at));
+fn hcl_value(to: &mut ConvertedJson, value: &hcl::Value) -> Result<(), DocumentError> {
+    to.record_offset(Some(value.at..value.at));
     match &value.kind {
         hcl::Kind::Null => to.json.extend_from_slice(b"null"),
         hcl::Kind::Flag(flag) => to.scalar(flag),
         hcl::Kind::Integer(number) => to.scalar(number),
         hcl::Kind::Float(number) => to.scalar(number),
         hcl::Kind::Text(text) => to.scalar(text),
-        hcl::Kind::List(elements) => return to.enclosed(*b"[]", elements, hcl_value),
-        hcl::Kind::Object(members) => return hcl_object(to, members),
+        hcl::Kind::List(elements) => return to.write_bracketed(*b"[]", elements, hcl_value),
+        hcl::Kind::Object(fields) => return hcl_object(to, fields),
     }
     Ok(())
 }
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn the_three_formats_define_the_same() {
+    fn json_toml_and_hcl_yield_the_same_definitions() {
         let expected = parse("json", JSON).unwrap();
         assert_eq!((expected.services.len(), expected.checks.len()), (1, 1));
         assert_eq!(expected.services[0].checks[0].id, "service:web");
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_its_line() {
+    fn an_error_names_its_line() {
         let table = [
             ("json", "{\n\"service\": {\n\"name\": \"a\",\n\"prot\": 80}}", "4: unknown field `prot`"),
             ("json", "{\n\"service\": {,}}", "2: not valid JSON: key must be a string"),

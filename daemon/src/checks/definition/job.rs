@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_is_read_as_it_was_written_and_one_of_a_newer_program_is_left_alone() {
+    fn a_job_round_trips_and_one_of_a_newer_version_is_ignored() {
         let job = Job {
             probe: Probe::Grpc {
                 address: "h:1".into(),

@@ -2,19 +2,19 @@
 
 mod check;
 mod document;
+mod feasibility;
 mod job;
-mod possible;
 mod service;
 pub(crate) mod status_word;
 
-pub use crate::go_format::object::Wrong;
+pub use crate::go_format::object::JsonError;
 pub use check::CheckDefinition;
 pub(crate) use document::Document;
 pub use job::{HttpProbe, Job, Probe, Thresholds, Tls};
 pub use service::{ServiceDefinition, TaggedAddress, Weights};
 
 use crate::go_format::json::Value;
-use crate::go_format::object::{JsonType, Names, Place};
+use crate::go_format::object::{FieldContext, JsonType, NameMatching};
 use serde_json::Value as Schema;
 use std::borrow::Cow;
 
@@ -32,7 +32,7 @@ impl<T> Located<'_, T> {
 }
 
 impl<'j, T: JsonType<'j>> JsonType<'j> for Located<'j, T> {
-    fn read(value: Value<'j>, place: Place) -> Result<Located<'j, T>, Wrong> {
+    fn read(value: Value<'j>, place: FieldContext) -> Result<Located<'j, T>, JsonError> {
         Ok(Located { fields: T::read(value, place)?, table: value })
     }
 
@@ -42,12 +42,12 @@ impl<'j, T: JsonType<'j>> JsonType<'j> for Located<'j, T> {
 }
 
 fn fields(table: Value<'_>) -> impl Iterator<Item = (Cow<'_, [u8]>, Value<'_>)> {
-    let mut members = table.members();
+    let mut members = table.fields();
     std::iter::from_fn(move || members.as_mut()?.entry())
 }
 
 /// Returns an error for a value that is well-formed but invalid. It points at the field, or at the table if the field is missing.
-fn invalid(table: Value<'_>, name: &str, text: impl Into<String>) -> Wrong {
-    let field = fields(table).filter(|(given, _)| Names::File.are_same(name, given)).last();
-    Wrong::invalid(field.map_or(table, |(_, value)| value), text)
+fn invalid(table: Value<'_>, name: &str, text: impl Into<String>) -> JsonError {
+    let field = fields(table).filter(|(given, _)| NameMatching::File.are_same(name, given)).last();
+    JsonError::invalid(field.map_or(table, |(_, value)| value), text)
 }

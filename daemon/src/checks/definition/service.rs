@@ -1,9 +1,9 @@
 //! The definition of a service, with its checks.
 
 use super::check::CheckOfService;
-use super::{CheckDefinition, Located, Wrong, fields, invalid};
+use super::{CheckDefinition, JsonError, Located, fields, invalid};
 use crate::go_format::json::Value;
-use crate::go_format::object::{self, JsonType as _, Members, Names, Object};
+use crate::go_format::object::{self, FieldList, JsonType as _, NameMatching, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -67,20 +67,20 @@ pub(super) struct ServiceFields<'j> {
 }
 
 impl<'j> Object<'j> for ServiceFields<'j> {
-    fn members(&mut self, list: &mut Members<'j>) {
+    fn fields(&mut self, list: &mut FieldList<'j>) {
         let service = &mut self.service;
-        list.member("ID", &mut service.id, "Distinguishes the instances on one host. Default: the name.");
-        list.member("Name", &mut service.name, "The name of the service.");
-        list.member("Tags", &mut service.tags, "Labels by which clients select instances.");
-        list.member("Address", &mut service.address, "Default: the address of the host.");
-        list.member("Port", &mut service.port, "The port of the service.");
-        list.member("Meta", &mut service.meta, "Free key/value pairs.");
-        list.member("TaggedAddresses", &mut service.tagged_addresses, "Addresses in other networks, by network.");
-        list.member("Weights", &mut self.weights, "The share of the clients that the instance gets.");
-        list.member("EnableTagOverride", &mut service.enable_tag_override, "Keep changes of tags in the catalog.");
-        list.member_as::<CheckOfService, _>("Check", &mut self.check, Vec::read, "A check of the service.");
-        list.member("Checks", &mut self.checks, "Several checks of the service.");
-        list.member("Kind", &mut self.kind, "Only `typical`: there is no service mesh.");
+        list.field("ID", &mut service.id, "Distinguishes the instances on one host. Default: the name.");
+        list.field("Name", &mut service.name, "The name of the service.");
+        list.field("Tags", &mut service.tags, "Labels by which clients select instances.");
+        list.field("Address", &mut service.address, "Default: the address of the host.");
+        list.field("Port", &mut service.port, "The port of the service.");
+        list.field("Meta", &mut service.meta, "Free key/value pairs.");
+        list.field("TaggedAddresses", &mut service.tagged_addresses, "Addresses in other networks, by network.");
+        list.field("Weights", &mut self.weights, "The share of the clients that the instance gets.");
+        list.field("EnableTagOverride", &mut service.enable_tag_override, "Keep changes of tags in the catalog.");
+        list.field_as::<CheckOfService, _>("Check", &mut self.check, Vec::read, "A check of the service.");
+        list.field("Checks", &mut self.checks, "Several checks of the service.");
+        list.field("Kind", &mut self.kind, "Only `typical`: there is no service mesh.");
         list.ignored::<String>(&["Token"]);
         list.unsupported(&["Proxy", "Connect", "SocketPath", "Locality", "Ports", "AI"]);
         list.scope();
@@ -89,9 +89,9 @@ impl<'j> Object<'j> for ServiceFields<'j> {
 }
 
 impl Object<'_> for TaggedAddress {
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("Address", &mut self.address, "An address or a name.");
-        list.member("Port", &mut self.port, "Its port.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("Address", &mut self.address, "An address or a name.");
+        list.field("Port", &mut self.port, "Its port.");
     }
 }
 
@@ -102,17 +102,17 @@ struct WeightFields {
 }
 
 impl Object<'_> for WeightFields {
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("Passing", &mut self.passing, "The weight while all checks pass, 1 to 65535.");
-        list.member("Warning", &mut self.warning, "The weight while a check warns, 0 to 65535.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("Passing", &mut self.passing, "The weight while all checks pass, 1 to 65535.");
+        list.field("Warning", &mut self.warning, "The weight while a check warns, 0 to 65535.");
     }
 }
 
 /// Returns whether a service has `connect { sidecar_service {} }`. A sidecar with settings of its own is refused when it is read.
 fn asks_for_sidecar(service: Value<'_>) -> bool {
-    let connect = fields(service).filter(|(name, _)| Names::File.are_same("Connect", name));
+    let connect = fields(service).filter(|(name, _)| NameMatching::File.are_same("Connect", name));
     let mut settings = connect.flat_map(|(_, value)| fields(value));
-    settings.any(|(name, value)| Names::File.are_same("SidecarService", &name) && !value.is_null())
+    settings.any(|(name, value)| NameMatching::File.are_same("SidecarService", &name) && !value.is_null())
 }
 
 const META_MAX: usize = 64;
@@ -121,8 +121,8 @@ const META_VALUE_CHARS_MAX: usize = 512;
 
 impl ServiceDefinition {
     /// Reads a service from the body of a request.
-    pub fn parse(text: &[u8]) -> Result<ServiceDefinition, Wrong> {
-        ServiceDefinition::checked(object::read_as(text, Names::Definition)?, false)
+    pub fn parse(text: &[u8]) -> Result<ServiceDefinition, JsonError> {
+        ServiceDefinition::validated(object::read_as(text, NameMatching::Definition)?, false)
     }
 
     /// Returns the JSON schema of this body.
@@ -131,10 +131,10 @@ impl ServiceDefinition {
     }
 
     /// Checks the values. The order is Consul's, because clients see the first error.
-    pub(super) fn checked(
+    pub(super) fn validated(
         written: Located<'_, ServiceFields<'_>>,
         is_in_file: bool,
-    ) -> Result<ServiceDefinition, Wrong> {
+    ) -> Result<ServiceDefinition, JsonError> {
         let Located { fields: ServiceFields { mut service, kind, weights, mut check, checks }, table } = written;
         if !matches!(kind.as_str(), "" | "typical") {
             return Err(invalid(table, "Kind", format!("Kind {kind:?} is not available; there is no service mesh")));
@@ -142,7 +142,7 @@ impl ServiceDefinition {
         if service.name.is_empty() {
             return Err(invalid(table, "Name", "Missing service name"));
         }
-        if is_any(&service.address) {
+        if is_unspecified(&service.address) {
             return Err(invalid(table, "Address", "Invalid service address"));
         }
         if service.id.is_empty() {
@@ -151,7 +151,7 @@ impl ServiceDefinition {
         service.tag_address();
         if let Some(weights) = weights {
             let why = |why: &str| invalid(table, "Weights", format!("Invalid Weights: {why}"));
-            service.weights = weights.checked(is_in_file).map_err(why)?;
+            service.weights = weights.validated(is_in_file).map_err(why)?;
         }
         if let Some(why) = refusal_of_meta(&service.meta) {
             return Err(invalid(table, "Meta", format!("Invalid Service Meta: {why}")));
@@ -165,7 +165,7 @@ impl ServiceDefinition {
         if asks_for_sidecar(table) {
             tracing::warn!(service = service.id, "the service gets no sidecar, because there is no service mesh");
         }
-        Ok(service.with(definitions))
+        Ok(service.with_checks(definitions))
     }
 
     /// Adds the address under the names that Consul gives it as well, for clients that select an address by family.
@@ -182,7 +182,7 @@ impl ServiceDefinition {
     }
 
     /// Adds the checks, and gives a name and an id to those without.
-    fn with(self, mut checks: Vec<CheckDefinition>) -> ServiceDefinition {
+    fn with_checks(self, mut checks: Vec<CheckDefinition>) -> ServiceDefinition {
         let is_alone = checks.len() == 1;
         for (at, check) in checks.iter_mut().enumerate() {
             check.service_id.clone_from(&self.id);
@@ -199,14 +199,14 @@ impl ServiceDefinition {
 }
 
 /// Returns whether this is the unspecified address, which clients cannot connect to.
-fn is_any(address: &str) -> bool {
+fn is_unspecified(address: &str) -> bool {
     let bare = address.trim_start_matches('[').trim_end_matches(']');
     bare.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
 }
 
 impl WeightFields {
     /// Returns the weights, or Consul's error. As in Consul, a missing weight counts as 1 in a file, and as 0 in a request.
-    fn checked(&self, is_in_file: bool) -> Result<Weights, &'static str> {
+    fn validated(&self, is_in_file: bool) -> Result<Weights, &'static str> {
         let missing = i64::from(is_in_file);
         let (passing, warning) = (self.passing.unwrap_or(missing), self.warning.unwrap_or(missing));
         if passing < 1 {
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<ServiceDefinition, String> {
-        ServiceDefinition::parse(text.as_bytes()).map_err(|wrong| wrong.for_clients())
+        ServiceDefinition::parse(text.as_bytes()).map_err(|wrong| wrong.client_message())
     }
 
     #[test]

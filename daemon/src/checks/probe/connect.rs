@@ -15,7 +15,7 @@ use tokio::time::timeout;
 const LOOKUPS_MAX: usize = 64;
 static LOOKUPS: Semaphore = Semaphore::const_new(LOOKUPS_MAX);
 /// Delay before the second address family is tried (RFC 8305 recommends 250 ms, Go waits 300 ms).
-const FALLBACK: Duration = Duration::from_millis(300);
+const FALLBACK_DELAY: Duration = Duration::from_millis(300);
 
 /// Returns the addresses of a host, in the order of the system's resolver.
 pub(super) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
@@ -77,7 +77,7 @@ pub(super) async fn connect(address: &Address) -> io::Result<TcpStream> {
     let refused = Notify::new();
     let mut first = pin!(TcpStream::connect(&preferred[..]));
     let mut second = pin!(async {
-        let _refused_or_over = timeout(FALLBACK, refused.notified()).await;
+        let _refused_or_over = timeout(FALLBACK_DELAY, refused.notified()).await;
         TcpStream::connect(&others[..]).await
     });
     tokio::select! {

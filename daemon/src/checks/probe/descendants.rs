@@ -16,7 +16,7 @@ pub(super) fn mark() -> io::Result<()> {
 }
 
 /// Returns whether a check may have started this process. `pid` is `None` for a process outside of this PID namespace.
-pub(crate) fn may_be_of_check(uid: u32, pid: Option<i32>) -> bool {
+pub(crate) fn may_descend_from_check(uid: u32, pid: Option<i32>) -> bool {
     let is_possible = IS_MARKED.load(Ordering::SeqCst) && uid == rustix::process::geteuid().as_raw();
     // A process that has ended may have left its connection to a child.
     is_possible && pid.is_some_and(|pid| has_mark(pid).unwrap_or(true))

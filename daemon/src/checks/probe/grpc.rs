@@ -2,7 +2,7 @@
 //! so they are encoded by hand.
 
 use super::socket::open;
-use super::{Found, ProbeResult, failed};
+use super::{CheckResult, ProbeResult, failed};
 use crate::checks::definition::Tls;
 use crate::checks::target::Address;
 use crate::tls::CheckTls;
@@ -15,16 +15,16 @@ use std::io;
 const SERVING: u8 = 1;
 const STATUS_NAMES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 /// Maximum size of a response. A valid one has a few bytes.
-const ANSWER_BYTES_MAX: usize = 4096;
+const RESPONSE_BYTES_MAX: usize = 4096;
 
 /// Queries the health of `service`; an empty name stands for the whole server.
-pub(super) async fn look(address: &str, service: &str, tls: Option<&Tls>, files: &CheckTls) -> ProbeResult {
+pub(super) async fn probe(address: &str, service: &str, tls: Option<&Tls>, files: &CheckTls) -> ProbeResult {
     let target = if service.is_empty() { address.to_owned() } else { format!("{address}/{service}") };
-    match ask(address, service, tls, files).await {
-        Ok(SERVING) => Ok(Found::passing(format!("gRPC check {target}: success"))),
+    match query_health(address, service, tls, files).await {
+        Ok(SERVING) => Ok(CheckResult::passing(format!("gRPC check {target}: success"))),
         Ok(status) => {
             let name = STATUS_NAMES.get(usize::from(status)).unwrap_or(&"UNKNOWN");
-            Ok(Found::critical(format!("gRPC {target} serving status: {name}")))
+            Ok(CheckResult::critical(format!("gRPC {target} serving status: {name}")))
         }
         Err(error) => failed(&error, format!("gRPC check {target}: {error}")),
     }
@@ -32,24 +32,24 @@ pub(super) async fn look(address: &str, service: &str, tls: Option<&Tls>, files:
 
 /// Passes if the server answers an HTTP/2 ping.
 pub(super) async fn ping(address: &str, tls: Option<&Tls>, files: &CheckTls) -> ProbeResult {
-    match pong(address, tls, files).await {
-        Ok(()) => Ok(Found::passing(format!("HTTP2 ping {address}: success"))),
+    match send_ping(address, tls, files).await {
+        Ok(()) => Ok(CheckResult::passing(format!("HTTP2 ping {address}: success"))),
         Err(error) => failed(&error, format!("HTTP2 ping {address}: {error}")),
     }
 }
 
-async fn pong(address: &str, tls: Option<&Tls>, files: &CheckTls) -> io::Result<()> {
+async fn send_ping(address: &str, tls: Option<&Tls>, files: &CheckTls) -> io::Result<()> {
     let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, files, b"h2").await?;
     let (_sender, mut connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
     let mut ping = connection.ping_pong().ok_or_else(|| io::Error::other("no ping is possible"))?;
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
-        answer = ping.ping(h2::Ping::opaque()) => answer.map(drop).map_err(io::Error::other),
+        response = ping.ping(h2::Ping::opaque()) => response.map(drop).map_err(io::Error::other),
         ended = &mut connection => Err(ended.err().map_or_else(|| io::Error::other("the server ended the connection"), io::Error::other)),
     }
 }
 
-async fn ask(address: &str, service: &str, tls: Option<&Tls>, files: &CheckTls) -> io::Result<u8> {
+async fn query_health(address: &str, service: &str, tls: Option<&Tls>, files: &CheckTls) -> io::Result<u8> {
     let scheme = if tls.is_some() { "https" } else { "http" };
     let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, files, b"h2").await?;
     let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
@@ -63,33 +63,33 @@ async fn ask(address: &str, service: &str, tls: Option<&Tls>, files: &CheckTls) 
     let talk = async {
         let mut sender = sender.ready().await.map_err(io::Error::other)?;
         let (response, mut body) = sender.send_request(request, false).map_err(io::Error::other)?;
-        body.send_data(message(service), true).map_err(io::Error::other)?;
+        body.send_data(encode_request(service), true).map_err(io::Error::other)?;
         let (head, mut body) = response.await.map_err(io::Error::other)?.into_parts();
-        refusal(&head.headers)?;
-        let mut answer = BytesMut::new();
+        check_grpc_status(&head.headers)?;
+        let mut reply = BytesMut::new();
         while let Some(data) = body.data().await {
             let data = data.map_err(io::Error::other)?;
-            if answer.len() + data.len() > ANSWER_BYTES_MAX {
+            if reply.len() + data.len() > RESPONSE_BYTES_MAX {
                 return Err(io::Error::other("the response is too long for a health service"));
             }
             body.flow_control().release_capacity(data.len()).map_err(io::Error::other)?;
-            answer.extend_from_slice(&data);
+            reply.extend_from_slice(&data);
         }
         if let Some(trailers) = body.trailers().await.map_err(io::Error::other)? {
-            refusal(&trailers)?;
+            check_grpc_status(&trailers)?;
         }
-        status(&answer)
+        status(&reply)
     };
     // The connection is polled here and dropped with this future, so no task is left behind.
     let (mut talk, mut connection) = (std::pin::pin!(talk), std::pin::pin!(connection));
     tokio::select! {
-        answer = &mut talk => answer,
+        reply = &mut talk => reply,
         _ended = &mut connection => talk.await,
     }
 }
 
 /// Encodes a `HealthCheckRequest` in a gRPC frame: no compression, the length, then field 1 if it is not empty.
-fn message(service: &str) -> Bytes {
+fn encode_request(service: &str) -> Bytes {
     let mut fields = BytesMut::new();
     if !service.is_empty() {
         fields.put_u8(0x0a);
@@ -109,7 +109,7 @@ fn message(service: &str) -> Bytes {
 }
 
 /// Returns the gRPC error in the headers or trailers, if there is one.
-fn refusal(headers: &HeaderMap) -> io::Result<()> {
+fn check_grpc_status(headers: &HeaderMap) -> io::Result<()> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     match text("grpc-status") {
         None | Some("0") => Ok(()),

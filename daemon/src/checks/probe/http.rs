@@ -2,7 +2,7 @@
 
 use super::output::Tail;
 use super::socket::open;
-use super::{Found, ProbeResult, failed};
+use super::{CheckResult, ProbeResult, failed};
 use crate::checks::definition::{HttpProbe, Tls};
 use crate::checks::target::Url;
 use crate::fetch;
@@ -27,13 +27,13 @@ use tokio::time::{Instant, timeout_at};
 /// Go's client follows the same number of redirects.
 const REDIRECTS_MAX: usize = 10;
 /// The user agent of Consul. Some servers are configured to exclude its requests from their logs.
-const AGENT: HeaderValue = HeaderValue::from_static("Consul Health Check");
+const CHECK_USER_AGENT: HeaderValue = HeaderValue::from_static("Consul Health Check");
 /// Maximum number of response headers, and their size. Go's client does not limit the number, and reads up to 10 MiB.
 const HEADERS_MAX: usize = 2_000;
 const HEAD_BYTES_MAX: usize = 2 << 20;
 /// Headers that the HTTP client sets itself.
 const OWN_HEADERS: [HeaderName; 3] = [CONTENT_LENGTH, TRANSFER_ENCODING, TRAILER];
-const ACCEPTED: HeaderValue = HeaderValue::from_static("text/plain, text/*, */*");
+const DEFAULT_ACCEPT: HeaderValue = HeaderValue::from_static("text/plain, text/*, */*");
 
 /// The request got no response.
 #[derive(Debug, thiserror::Error)]
@@ -41,11 +41,11 @@ enum HttpError {
     #[error("{why}")]
     Url { why: String },
     #[error("make a request: {what}")]
-    Make { what: String },
+    Build { what: String },
     #[error("connect to {host}: {source}")]
     Connect { host: String, source: io::Error },
     #[error("read a response from {host}")]
-    Answer { host: String, source: hyper::Error },
+    Response { host: String, source: hyper::Error },
     #[error("stopped after {REDIRECTS_MAX} redirects")]
     Redirects,
 }
@@ -59,7 +59,7 @@ struct ProbeRequest {
     body: String,
 }
 
-struct Answer {
+struct ProbeResponse {
     status: StatusCode,
     location: Option<String>,
     output: Tail,
@@ -67,19 +67,19 @@ struct Answer {
 
 /// Requests the URL and follows redirects. The status code decides: if the body is not complete within `timeout`, the output shows
 /// the received part.
-pub(super) async fn look(
+pub(super) async fn run(
     probe: &HttpProbe,
     files: &CheckTls,
     timeout: Duration,
     output_bytes_max: usize,
 ) -> ProbeResult {
     let end = Instant::now() + timeout;
-    match timeout_at(end, answer(probe, files, end, output_bytes_max)).await {
-        // The request itself ends slightly earlier, see `answer`.
-        Err(_elapsed) => Ok(Found::timed_out(timeout)),
+    match timeout_at(end, follow_redirects(probe, files, end, output_bytes_max)).await {
+        // The request itself ends slightly earlier, see `follow_redirects`.
+        Err(_elapsed) => Ok(CheckResult::timed_out(timeout)),
         Ok(Err(HttpError::Connect { host, source })) => failed(&source, format!("connect to {host}: {source}")),
-        Ok(Err(error)) => Ok(Found::critical(chain(&error))),
-        Ok(Ok(Answer { status, output, .. })) => {
+        Ok(Err(error)) => Ok(CheckResult::critical(chain(&error))),
+        Ok(Ok(ProbeResponse { status, output, .. })) => {
             let found = if status.is_success() {
                 CheckStatus::Passing
             } else if status == StatusCode::TOO_MANY_REQUESTS {
@@ -88,25 +88,25 @@ pub(super) async fn look(
                 CheckStatus::Critical
             };
             let output = format!("HTTP {} {}: {status} Output: {}", probe.method, probe.url, output.text());
-            Ok(Found { status: found, output })
+            Ok(CheckResult { status: found, output })
         }
     }
 }
 
-async fn answer(
+async fn follow_redirects(
     probe: &HttpProbe,
     files: &CheckTls,
     end: Instant,
     output_bytes_max: usize,
-) -> Result<Answer, HttpError> {
+) -> Result<ProbeResponse, HttpError> {
     // The last 5 % of the time is reserved for processing the response.
-    let limits = Limits { end: end - (end - Instant::now()) / 20, output_bytes_max };
+    let limits = Limits { deadline: end - (end - Instant::now()) / 20, output_bytes_max };
     let mut ask = ProbeRequest::of(probe)?;
     for _ in 0..=REDIRECTS_MAX {
-        let answer = ask.send(probe, files, limits).await?;
-        match answer.location.as_deref().filter(|_| is_redirect(answer.status) && !probe.disable_redirects) {
-            Some(location) => ask = ask.redirected(answer.status, location)?,
-            None => return Ok(answer),
+        let response = ask.send(probe, files, limits).await?;
+        match response.location.as_deref().filter(|_| is_redirect(response.status) && !probe.disable_redirects) {
+            Some(location) => ask = ask.redirected(response.status, location)?,
+            None => return Ok(response),
         }
     }
     Err(HttpError::Redirects)
@@ -115,7 +115,7 @@ async fn answer(
 /// Limits for reading a body: a time and a size.
 #[derive(Debug, Clone, Copy)]
 struct Limits {
-    end: Instant,
+    deadline: Instant,
     output_bytes_max: usize,
 }
 
@@ -126,7 +126,7 @@ fn is_redirect(status: StatusCode) -> bool {
 
 impl ProbeRequest {
     fn of(probe: &HttpProbe) -> Result<ProbeRequest, HttpError> {
-        let made = |what: String| HttpError::Make { what };
+        let made = |what: String| HttpError::Build { what };
         let mut headers = HeaderMap::new();
         for (name, values) in &probe.header {
             let known =
@@ -139,8 +139,8 @@ impl ProbeRequest {
                 headers.append(known.clone(), value.map_err(|error| made(format!("header {name:?}: {error}")))?);
             }
         }
-        headers.entry(USER_AGENT).or_insert(AGENT);
-        headers.entry(ACCEPT).or_insert(ACCEPTED);
+        headers.entry(USER_AGENT).or_insert(CHECK_USER_AGENT);
+        headers.entry(ACCEPT).or_insert(DEFAULT_ACCEPT);
         let method = Method::try_from(probe.method.to_ascii_uppercase().as_str());
         let method = method.map_err(|_| made(format!("method {:?}", probe.method)))?;
         let url = Url::parse(&probe.url).map_err(|why| HttpError::Url { why })?;
@@ -150,7 +150,7 @@ impl ProbeRequest {
         // Only the first `Host` header is sent.
         match headers.remove(HOST).filter(|host| !host.is_empty()) {
             Some(host) => drop(headers.insert(HOST, host)),
-            None => drop(headers.insert(HOST, own_host(&url)?)),
+            None => drop(headers.insert(HOST, host_header(&url)?)),
         }
         Ok(ProbeRequest { url, method, headers, body: probe.body.clone() })
     }
@@ -175,12 +175,12 @@ impl ProbeRequest {
             next.headers.insert(AUTHORIZATION, basic);
         }
         if next.url.host() != self.url.host() {
-            next.headers.insert(HOST, own_host(&next.url)?);
+            next.headers.insert(HOST, host_header(&next.url)?);
         }
         Ok(next)
     }
 
-    async fn send(&self, probe: &HttpProbe, files: &CheckTls, limits: Limits) -> Result<Answer, HttpError> {
+    async fn send(&self, probe: &HttpProbe, files: &CheckTls, limits: Limits) -> Result<ProbeResponse, HttpError> {
         let address = &self.url.address;
         let tls = Tls { skip_verify: probe.tls_skip_verify, server_name: probe.tls_server_name.clone() };
         let stream = open(address, self.url.is_tls.then_some(&tls), files, b"http/1.1").await;
@@ -190,37 +190,37 @@ impl ProbeRequest {
         let mut client = http1::Builder::new();
         client.max_headers(HEADERS_MAX).max_buf_size(HEAD_BYTES_MAX).ignore_invalid_headers_in_responses(true);
         client.allow_spaces_after_header_name_in_responses(true).allow_obsolete_multiline_headers_in_responses(true);
-        let answer = fetch::exchange(&client, stream, request, |reply| read(reply, limits)).await;
-        answer.map_err(|source| HttpError::Answer { host: address.to_string(), source })
+        let response = fetch::exchange(&client, stream, request, |reply| read(reply, limits)).await;
+        response.map_err(|source| HttpError::Response { host: address.to_string(), source })
     }
 
     fn request(&self) -> Result<Request<Full<Bytes>>, HttpError> {
         let body = Full::new(Bytes::from(self.body.clone()));
         let request = Request::builder().method(self.method.clone()).uri(&self.url.path).body(body);
-        let mut request = request.map_err(|error| HttpError::Make { what: error.to_string() })?;
+        let mut request = request.map_err(|error| HttpError::Build { what: error.to_string() })?;
         *request.headers_mut() = self.headers.clone();
         Ok(request)
     }
 }
 
 /// Reads the body until its end or the time limit.
-async fn read(reply: Response<Incoming>, limits: Limits) -> Answer {
+async fn read(reply: Response<Incoming>, limits: Limits) -> ProbeResponse {
     let status = reply.status();
     let location = reply.headers().get(LOCATION).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
     let (mut body, mut output) = (reply.into_body(), Tail::new(limits.output_bytes_max));
-    while let Ok(Some(Ok(frame))) = timeout_at(limits.end, body.frame()).await {
+    while let Ok(Some(Ok(frame))) = timeout_at(limits.deadline, body.frame()).await {
         frame.data_ref().into_iter().for_each(|data| output.push(data));
     }
-    Answer { status, location, output }
+    ProbeResponse { status, location, output }
 }
 
 /// Returns the `Authorization` header for the credentials in a URL, if it has any.
 fn basic_authorization(url: &Url) -> Result<Option<HeaderValue>, HttpError> {
     let basic = url.credentials.as_ref().map(|credentials| format!("Basic {}", BASE64_STANDARD.encode(credentials)));
-    basic.map(HeaderValue::try_from).transpose().map_err(|error| HttpError::Make { what: error.to_string() })
+    basic.map(HeaderValue::try_from).transpose().map_err(|error| HttpError::Build { what: error.to_string() })
 }
 
 /// Returns the `Host` header for a URL.
-fn own_host(url: &Url) -> Result<HeaderValue, HttpError> {
-    HeaderValue::try_from(url.host()).map_err(|error| HttpError::Make { what: error.to_string() })
+fn host_header(url: &Url) -> Result<HeaderValue, HttpError> {
+    HeaderValue::try_from(url.host()).map_err(|error| HttpError::Build { what: error.to_string() })
 }

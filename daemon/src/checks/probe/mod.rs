@@ -9,8 +9,8 @@ mod script;
 mod socket;
 mod systemd;
 
-pub(crate) use descendants::may_be_of_check;
-pub(super) use output::limited;
+pub(crate) use descendants::may_descend_from_check;
+pub(super) use output::truncated;
 pub use systemd::Units;
 
 use super::definition::{Job, Probe, Tls};
@@ -23,23 +23,23 @@ use std::time::Duration;
 
 /// The result of a probe.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Found {
+pub struct CheckResult {
     pub status: CheckStatus,
     /// The output, for people.
     pub output: String,
 }
 
-impl Found {
-    pub fn passing(output: impl Into<String>) -> Found {
-        Found { status: CheckStatus::Passing, output: output.into() }
+impl CheckResult {
+    pub fn passing(output: impl Into<String>) -> CheckResult {
+        CheckResult { status: CheckStatus::Passing, output: output.into() }
     }
 
-    pub fn critical(output: impl Into<String>) -> Found {
-        Found { status: CheckStatus::Critical, output: output.into() }
+    pub fn critical(output: impl Into<String>) -> CheckResult {
+        CheckResult { status: CheckStatus::Critical, output: output.into() }
     }
 
-    fn timed_out(after: Duration) -> Found {
-        Found::critical(format!("Timed out ({}) running check", duration::text(after)))
+    fn timed_out(after: Duration) -> CheckResult {
+        CheckResult::critical(format!("Timed out ({}) running check", duration::text(after)))
     }
 }
 
@@ -49,32 +49,32 @@ impl Found {
 pub(crate) struct ProbeUnavailable(pub(super) String);
 
 /// The result of a probe, if it could be run.
-pub(crate) type ProbeResult = Result<Found, ProbeUnavailable>;
+pub(crate) type ProbeResult = Result<CheckResult, ProbeUnavailable>;
 
 /// Returns a critical result for `error`, unless this host caused it by running out of descriptors or memory.
 fn failed(error: &io::Error, output: String) -> ProbeResult {
     let own =
         [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::AGAIN].map(|errno| Some(errno.raw_os_error()));
-    if own.contains(&error.raw_os_error()) { Err(ProbeUnavailable(output)) } else { Ok(Found::critical(output)) }
+    if own.contains(&error.raw_os_error()) { Err(ProbeUnavailable(output)) } else { Ok(CheckResult::critical(output)) }
 }
 
 /// Runs one probe. Returns `None` for types of checks that are not polled.
-pub(super) async fn look(job: &Job, units: &Units, files: &CheckTls) -> Option<ProbeResult> {
+pub(super) async fn run_probe(job: &Job, units: &Units, files: &CheckTls) -> Option<ProbeResult> {
     let max = job.output_bytes_max;
     let look = async {
         Some(match &job.probe {
             Probe::Tcp { address, tls } => socket::tcp(address, tls.as_ref(), files).await,
             Probe::Grpc { address, service, tls, tls_skip_verify, tls_server_name } => {
                 let tls = tls.then(|| Tls { skip_verify: *tls_skip_verify, server_name: tls_server_name.clone() });
-                grpc::look(address, service, tls.as_ref(), files).await
+                grpc::probe(address, service, tls.as_ref(), files).await
             }
             Probe::H2Ping { address, tls } => grpc::ping(address, tls.as_ref(), files).await,
-            Probe::Unit { unit } => match units.look(unit).await {
+            Probe::Unit { unit } => match units.status(unit).await {
                 Ok(found) => Ok(found),
                 Err(error) => Err(ProbeUnavailable(format!("{unit}: systemd cannot be queried: {error}"))),
             },
             // These types use the time limit themselves, because a timeout does not always mean failure or has output.
-            Probe::Http(probe) => http::look(probe, files, job.timeout, max).await,
+            Probe::Http(probe) => http::run(probe, files, job.timeout, max).await,
             Probe::Udp { address } => socket::udp(address, job.timeout).await,
             Probe::Script { args } => script::run(args, job.timeout, max).await,
             Probe::Ttl(_) | Probe::Alias { .. } => return None,
@@ -86,7 +86,7 @@ pub(super) async fn look(job: &Job, units: &Units, files: &CheckTls) -> Option<P
             Probe::Http(_) | Probe::Udp { .. } | Probe::Script { .. } => Duration::from_secs(2),
             _other => Duration::ZERO,
         };
-    tokio::time::timeout(limit, look).await.unwrap_or_else(|_elapsed| Some(Ok(Found::timed_out(job.timeout))))
+    tokio::time::timeout(limit, look).await.unwrap_or_else(|_elapsed| Some(Ok(CheckResult::timed_out(job.timeout))))
 }
 
 #[cfg(test)]

@@ -5,27 +5,27 @@ use std::collections::VecDeque;
 /// The last bytes of an output.
 #[derive(Debug)]
 pub(super) struct Tail {
-    kept: VecDeque<u8>,
+    buffer: VecDeque<u8>,
     bytes_max: usize,
     total: usize,
 }
 
 impl Tail {
     pub(super) fn new(bytes_max: usize) -> Tail {
-        Tail { kept: VecDeque::new(), bytes_max, total: 0 }
+        Tail { buffer: VecDeque::new(), bytes_max, total: 0 }
     }
 
     pub(super) fn push(&mut self, bytes: &[u8]) {
         self.total += bytes.len();
         let bytes = &bytes[bytes.len().saturating_sub(self.bytes_max)..];
-        let excess = (self.kept.len() + bytes.len()).saturating_sub(self.bytes_max);
-        self.kept.drain(..excess);
-        self.kept.extend(bytes);
+        let excess = (self.buffer.len() + bytes.len()).saturating_sub(self.bytes_max);
+        self.buffer.drain(..excess);
+        self.buffer.extend(bytes);
     }
 
     /// Returns the kept output as text.
     pub(super) fn text(&self) -> String {
-        let (front, back) = self.kept.as_slices();
+        let (front, back) = self.buffer.as_slices();
         String::from_utf8_lossy(&[front, back].concat()).into_owned()
     }
 
@@ -39,7 +39,7 @@ impl Tail {
 }
 
 /// Returns the beginning of the output that a client reports, with Consul's note if it was truncated.
-pub(crate) fn limited(output: &str, bytes_max: usize) -> String {
+pub(crate) fn truncated(output: &str, bytes_max: usize) -> String {
     if output.len() <= bytes_max {
         return output.to_owned();
     }
@@ -64,8 +64,8 @@ mod tests {
 
     #[test]
     fn a_long_report_is_cut_between_characters() {
-        assert_eq!(limited("abc", 3), "abc");
-        assert_eq!(limited("aéé", 2), "a ... (captured 2 of 5 bytes)");
-        assert_eq!(limited(&"Z".repeat(5000), 4096).len(), 4130);
+        assert_eq!(truncated("abc", 3), "abc");
+        assert_eq!(truncated("aéé", 2), "a ... (captured 2 of 5 bytes)");
+        assert_eq!(truncated(&"Z".repeat(5000), 4096).len(), 4130);
     }
 }

@@ -2,7 +2,7 @@
 //! work.
 
 use super::output::Tail;
-use super::{Found, ProbeResult, descendants, failed};
+use super::{CheckResult, ProbeResult, descendants, failed};
 use crate::go_format::duration;
 use konsul_state::CheckStatus;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -16,61 +16,61 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
 /// Time to read the remaining output after the program has ended. Output that its children write later is ignored.
-const LAST_OUTPUT: Duration = Duration::from_millis(50);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Runs the program once. After `limit` it is killed, with its process group.
 pub(super) async fn run(args: &[String], limit: Duration, output_bytes_max: usize) -> ProbeResult {
-    let [program, args @ ..] = args else { return Ok(Found::critical("the check contains no command")) };
+    let [program, args @ ..] = args else { return Ok(CheckResult::critical("the check contains no command")) };
     let mut output = Tail::new(output_bytes_max);
-    let running = match Running::start(program, args) {
+    let running = match ScriptProcess::start(program, args) {
         Ok(running) => running,
         Err(error) => return failed(&error, format!("run {program}: {error}")),
     };
-    match timeout(limit, running.end(&mut output)).await {
+    match timeout(limit, running.wait(&mut output)).await {
         Ok(Ok(code)) => {
             let status = match code {
                 Some(0) => CheckStatus::Passing,
                 Some(1) => CheckStatus::Warning,
                 Some(_) | None => CheckStatus::Critical,
             };
-            Ok(Found { status, output: output.text_with_note() })
+            Ok(CheckResult { status, output: output.text_with_note() })
         }
         Ok(Err(error)) => failed(&error, format!("run {program}: {error}")),
         Err(_elapsed) => {
             let text = output.text_with_note();
             let gap = if text.is_empty() { "" } else { "\n\n" };
-            Ok(Found::critical(format!("Timed out ({}) running check{gap}{text}", duration::text(limit))))
+            Ok(CheckResult::critical(format!("Timed out ({}) running check{gap}{text}", duration::text(limit))))
         }
     }
 }
 
 /// A process in its own process group. Dropping this value before the process has ended kills the group.
-struct Running {
+struct ScriptProcess {
     child: Option<Child>,
     /// SIGCHLD, which arrives when any child of this process ends. The exit status of this one is then polled.
-    ended: tokio::signal::unix::Signal,
+    sigchld: tokio::signal::unix::Signal,
     output: pipe::Receiver,
 }
 
-impl Running {
-    fn start(program: &str, args: &[String]) -> io::Result<Running> {
+impl ScriptProcess {
+    fn start(program: &str, args: &[String]) -> io::Result<ScriptProcess> {
         descendants::mark()?;
         let (output, writer) = io::pipe()?;
         let output = pipe::Receiver::from_owned_fd(output.into())?;
-        let ended = signal(SignalKind::child())?;
+        let sigchld = signal(SignalKind::child())?;
         let mut command = Command::new(program);
         command.args(args).stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).process_group(0);
-        Ok(Running { child: Some(command.spawn()?), ended, output })
+        Ok(ScriptProcess { child: Some(command.spawn()?), sigchld, output })
     }
 
     /// Waits for the end of the process. Returns the exit code, or `None` if a signal ended it.
-    async fn end(mut self, output: &mut Tail) -> io::Result<Option<i32>> {
+    async fn wait(mut self, output: &mut Tail) -> io::Result<Option<i32>> {
         let mut buffer = [0; 4096];
         let mut is_open = true;
         loop {
             if let Some(status) = self.child.as_mut().map(Child::try_wait).transpose()?.flatten() {
                 self.child = None;
-                while is_open && let Ok(Ok(bytes @ 1..)) = timeout(LAST_OUTPUT, self.output.read(&mut buffer)).await {
+                while is_open && let Ok(Ok(bytes @ 1..)) = timeout(DRAIN_TIMEOUT, self.output.read(&mut buffer)).await {
                     output.push(&buffer[..bytes]);
                 }
                 return Ok(status.code());
@@ -80,13 +80,13 @@ impl Running {
                     0 => is_open = false,
                     bytes => output.push(&buffer[..bytes]),
                 },
-                _ended = self.ended.recv() => {}
+                _ended = self.sigchld.recv() => {}
             }
         }
     }
 }
 
-impl Drop for Running {
+impl Drop for ScriptProcess {
     fn drop(&mut self) {
         let Some(mut child) = self.child.take() else { return };
         if let Err(error) = kill_process_group(Pid::from_child(&child), Signal::KILL) {

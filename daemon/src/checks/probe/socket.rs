@@ -1,7 +1,7 @@
 //! Checks TCP connections and UDP datagrams.
 
 use super::connect::{connect, resolve};
-use super::{Found, ProbeResult, failed};
+use super::{CheckResult, ProbeResult, failed};
 use crate::checks::definition::Tls;
 use crate::checks::target::Address;
 use crate::tls::CheckTls;
@@ -17,7 +17,7 @@ use tokio_util::either::Either;
 pub(super) async fn tcp(address: &str, tls: Option<&Tls>, files: &CheckTls) -> ProbeResult {
     let exchange = async { open(&Address::parse(address).map_err(io::Error::other)?, tls, files, b"").await };
     match exchange.await {
-        Ok(_connection) => Ok(Found::passing(format!("TCP connect {address}: Success"))),
+        Ok(_connection) => Ok(CheckResult::passing(format!("TCP connect {address}: Success"))),
         Err(error) => failed(&error, format!("connect to {address}: {error}")),
     }
 }
@@ -56,7 +56,7 @@ pub(super) async fn udp(address: &str, timeout: Duration) -> ProbeResult {
         refused.map_or(Ok(()), Err)
     };
     match exchange.await {
-        Ok(()) => Ok(Found::passing(format!("UDP connect {address}: Success"))),
+        Ok(()) => Ok(CheckResult::passing(format!("UDP connect {address}: Success"))),
         Err(error) => failed(&error, format!("send to {address}: {error}")),
     }
 }

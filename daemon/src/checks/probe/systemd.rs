@@ -1,6 +1,6 @@
 //! Checks units of systemd over D-Bus. systemd reports each change at once, so the agent does not poll.
 
-use super::Found;
+use super::CheckResult;
 use futures_util::StreamExt;
 use konsul_state::CheckStatus;
 use std::num::NonZeroUsize;
@@ -14,7 +14,7 @@ const SYSTEMD: &str = "org.freedesktop.systemd1";
 const MANAGER: &str = "org.freedesktop.systemd1.Manager";
 const PROPERTIES: &str = "org.freedesktop.DBus.Properties";
 /// Timeout for calls to systemd, which answers within milliseconds if it is running.
-const ANSWER: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Capacity of the queue of signals for one unit.
 const QUEUED_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
 
@@ -39,7 +39,7 @@ struct Unit {
 
 /// A unit with a subscription to its changes.
 #[derive(Debug)]
-pub struct Watched {
+pub struct WatchedUnit {
     unit: Unit,
     changes: MessageStream,
 }
@@ -62,7 +62,7 @@ impl Units {
             Some(address) => zbus::connection::Builder::address(address.as_str()),
             None => zbus::connection::Builder::system(),
         };
-        let connection = bus.method_timeout(ANSWER).build().await?;
+        let connection = bus.method_timeout(CALL_TIMEOUT).build().await?;
         // systemd sends signals about changes only after this call.
         call_manager(&connection, "Subscribe", &()).await?;
         *kept = Some(connection.clone());
@@ -77,12 +77,12 @@ impl Units {
     }
 
     /// Returns the current state of a unit.
-    pub async fn look(&self, unit: &str) -> zbus::Result<Found> {
-        self.load(unit).await?.look().await
+    pub async fn status(&self, unit: &str) -> zbus::Result<CheckResult> {
+        self.load(unit).await?.status().await
     }
 
     /// Subscribes to the changes of a unit.
-    pub async fn watch(&self, unit: &str) -> zbus::Result<Watched> {
+    pub async fn watch(&self, unit: &str) -> zbus::Result<WatchedUnit> {
         let unit = self.load(unit).await?;
         let rule = MatchRule::builder()
             .msg_type(Type::Signal)
@@ -91,7 +91,7 @@ impl Units {
             .path(unit.path.clone())
             .build()?;
         let changes = MessageStream::for_match_rule(rule, &unit.connection, Some(QUEUED_MAX)).await?;
-        Ok(Watched { unit, changes })
+        Ok(WatchedUnit { unit, changes })
     }
 }
 
@@ -103,10 +103,10 @@ where
 }
 
 impl Unit {
-    async fn look(&self) -> zbus::Result<Found> {
+    async fn status(&self) -> zbus::Result<CheckResult> {
         let (active, sub) = (self.property("ActiveState").await?, self.property("SubState").await?);
         if self.property("LoadState").await? == "not-found" {
-            return Ok(Found::critical(format!("{}: this unit does not exist", self.name)));
+            return Ok(CheckResult::critical(format!("{}: this unit does not exist", self.name)));
         }
         // A unit that is starting or stopping does not serve.
         let works = matches!(active.as_str(), "active" | "reloading" | "refreshing");
@@ -120,9 +120,9 @@ impl Unit {
             // A critical check could make clients drop a service whose program runs under another unit.
             let runs = instances.iter().any(|unit| unit.3 == "active" && unit.4 == "running");
             let status = if runs { CheckStatus::Warning } else { CheckStatus::Critical };
-            return Ok(Found { status, output: format!("{output}, but {why}; check {instead} instead") });
+            return Ok(CheckResult { status, output: format!("{output}, but {why}; check {instead} instead") });
         }
-        Ok(Found { status: if works { CheckStatus::Passing } else { CheckStatus::Critical }, output })
+        Ok(CheckResult { status: if works { CheckStatus::Passing } else { CheckStatus::Critical }, output })
     }
 
     /// Returns whether a process keeps the unit active. A service of type `oneshot` can stay active after its program has ended,
@@ -135,7 +135,7 @@ impl Unit {
             return Ok(true);
         }
         match call_manager(&self.connection, "GetUnitProcesses", &(&self.name,)).await {
-            Ok(answer) => Ok(!answer.body().deserialize::<Vec<(String, u32, String)>>()?.is_empty()),
+            Ok(response) => Ok(!response.body().deserialize::<Vec<(String, u32, String)>>()?.is_empty()),
             Err(zbus::Error::MethodError(..)) => Ok(false),
             Err(error) => Err(error),
         }
@@ -147,7 +147,7 @@ impl Unit {
         let stem = self.name.rsplit_once('.').map_or(self.name.as_str(), |(stem, _)| stem);
         let (states, patterns) = ([""; 0], [format!("{stem}@*.service")]);
         let listed = match call_manager(&self.connection, "ListUnitsByPatterns", &(&states[..], &patterns[..])).await {
-            Ok(answer) => answer.body().deserialize::<Vec<ListedUnit>>()?,
+            Ok(response) => response.body().deserialize::<Vec<ListedUnit>>()?,
             Err(zbus::Error::MethodError(..)) => Vec::new(),
             Err(error) => return Err(error),
         };
@@ -156,17 +156,17 @@ impl Unit {
 
     async fn property(&self, name: &str) -> zbus::Result<String> {
         let arguments = ("org.freedesktop.systemd1.Unit", name);
-        let answer =
+        let response =
             self.connection.call_method(Some(SYSTEMD), &self.path, Some(PROPERTIES), "Get", &arguments).await?;
-        let value: OwnedVariant = answer.body().deserialize()?;
+        let value: OwnedVariant = response.body().deserialize()?;
         String::try_from(value)
     }
 }
 
-impl Watched {
+impl WatchedUnit {
     /// Returns the current state of the unit.
-    pub async fn look(&self) -> zbus::Result<Found> {
-        self.unit.look().await
+    pub async fn status(&self) -> zbus::Result<CheckResult> {
+        self.unit.status().await
     }
 
     /// Returns when a property of the unit may have changed.

@@ -22,12 +22,12 @@ fn job(probe: Probe) -> Job {
     }
 }
 
-async fn found(job: Job) -> (CheckStatus, String) {
-    found_with(job, &CheckTls::default()).await
+async fn probe_result(job: Job) -> (CheckStatus, String) {
+    probe_result_with(job, &CheckTls::default()).await
 }
 
-async fn found_with(job: Job, files: &CheckTls) -> (CheckStatus, String) {
-    let found = look(&job, &Units::default(), files).await.expect("this type of check looks").unwrap();
+async fn probe_result_with(job: Job, files: &CheckTls) -> (CheckStatus, String) {
+    let found = run_probe(&job, &Units::default(), files).await.expect("this type of check looks").unwrap();
     (found.status, found.output)
 }
 
@@ -44,7 +44,7 @@ fn http(url: String) -> HttpProbe {
 }
 
 #[tokio::test]
-async fn the_status_of_an_answer_counts_whatever_else_it_has() {
+async fn only_the_status_code_of_a_response_counts() {
     let address = serve(|mut stream| async move {
         let mut request = [0; 4096];
         let length = stream.read(&mut request).await.unwrap();
@@ -63,13 +63,13 @@ async fn the_status_of_an_answer_counts_whatever_else_it_has() {
     .await;
     for (path, sent) in [("?x=1", "GET /?x=1 "), ("/{a} ä#b", "GET /%7Ba%7D%20%C3%A4 ")] {
         let job = job(Probe::Http(Box::new(http(format!("http://{address}{path}")))));
-        let (status, output) = found(Job { timeout: Duration::from_millis(500), ..job }).await;
+        let (status, output) = probe_result(Job { timeout: Duration::from_millis(500), ..job }).await;
         assert!(status == CheckStatus::Passing && output.contains(sent), "{path}: {status:?} {output}");
     }
 }
 
 #[tokio::test]
-async fn a_handshake_names_the_server_that_the_check_names() {
+async fn the_handshake_uses_the_configured_server_name() {
     let (names, mut seen) = tokio::sync::mpsc::unbounded_channel();
     let address = serve(move |stream| {
         let names = names.clone();
@@ -94,7 +94,7 @@ async fn a_handshake_names_the_server_that_the_check_names() {
     ];
     for probe in probes {
         let kind = probe.kind();
-        assert_eq!(found(job(probe)).await.0, CheckStatus::Critical, "{kind}: the server ends the connection");
+        assert_eq!(probe_result(job(probe)).await.0, CheckStatus::Critical, "{kind}: the server ends the connection");
         assert_eq!(seen.recv().await.unwrap().as_deref(), Some("grpc.example.org"), "{kind}");
     }
 }
@@ -103,11 +103,11 @@ async fn a_handshake_names_the_server_that_the_check_names() {
 fn a_host_without_free_descriptors_does_not_judge_a_service() {
     let of = |errno: Errno| failed(&io::Error::from_raw_os_error(errno.raw_os_error()), "x".to_owned());
     assert_eq!(of(Errno::MFILE), Err(ProbeUnavailable("x".to_owned())));
-    assert_eq!(of(Errno::CONNREFUSED), Ok(Found::critical("x")));
+    assert_eq!(of(Errno::CONNREFUSED), Ok(CheckResult::critical("x")));
 }
 
 /// Answers one request. The body is the first line of the request, and the path selects the status.
-async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+async fn serve_request(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let mut request = Vec::new();
     while !request.windows(4).any(|end| end == b"\r\n\r\n") {
         if stream.read_buf(&mut request).await.unwrap_or(0) == 0 {
@@ -148,7 +148,7 @@ where
 
 #[tokio::test]
 async fn http_is_judged_by_its_status_code_after_redirects() {
-    let address = serve(answer).await;
+    let address = serve(serve_request).await;
     let table = [
         ("/ok", CheckStatus::Passing, "200 OK Output: GET /ok HTTP/1.1 user-agent: Consul Health Check"),
         ("/moved", CheckStatus::Passing, "Output: GET /ok"),
@@ -157,16 +157,17 @@ async fn http_is_judged_by_its_status_code_after_redirects() {
         ("/round", CheckStatus::Critical, "stopped after 10 redirects"),
     ];
     for (path, status, text) in table {
-        let (is, output) = found(job(Probe::Http(Box::new(http(format!("http://{address}{path}")))))).await;
+        let (is, output) = probe_result(job(Probe::Http(Box::new(http(format!("http://{address}{path}")))))).await;
         assert!(is == status && output.contains(text), "{path}: {is:?} {output}");
     }
     let unfollowed = HttpProbe { disable_redirects: true, ..http(format!("http://{address}/moved")) };
-    assert_eq!(found(job(Probe::Http(Box::new(unfollowed)))).await.0, CheckStatus::Critical);
+    assert_eq!(probe_result(job(Probe::Http(Box::new(unfollowed)))).await.0, CheckStatus::Critical);
     let posted = HttpProbe { method: "POST".to_owned(), body: "x".to_owned(), ..http(format!("http://{address}/ok")) };
-    assert!(found(job(Probe::Http(Box::new(posted)))).await.1.contains("Output: POST /ok"));
-    let secret = found(job(Probe::Http(Box::new(http(format!("http://user:pass%3Aword@{address}/secret")))))).await;
+    assert!(probe_result(job(Probe::Http(Box::new(posted)))).await.1.contains("Output: POST /ok"));
+    let secret =
+        probe_result(job(Probe::Http(Box::new(http(format!("http://user:pass%3Aword@{address}/secret")))))).await;
     assert_eq!(secret.0, CheckStatus::Passing, "{}", secret.1);
-    let wrong = found(job(Probe::Http(Box::new(http("gopher://x".to_owned()))))).await;
+    let wrong = probe_result(job(Probe::Http(Box::new(http("gopher://x".to_owned()))))).await;
     assert_eq!(wrong, (CheckStatus::Critical, "\"gopher://x\" is not an http or https URL".to_owned()));
 }
 
@@ -182,15 +183,15 @@ async fn https_needs_a_trusted_certificate_unless_verification_is_off() {
         let acceptor = acceptor.clone();
         async move {
             if let Ok(stream) = acceptor.accept(stream).await {
-                answer(stream).await;
+                serve_request(stream).await;
             }
         }
     })
     .await;
     let probe = http(format!("https://{address}/ok"));
-    assert_eq!(found(job(Probe::Http(Box::new(probe.clone())))).await.0, CheckStatus::Critical);
+    assert_eq!(probe_result(job(Probe::Http(Box::new(probe.clone())))).await.0, CheckStatus::Critical);
     let believed = HttpProbe { tls_skip_verify: true, ..probe };
-    assert_eq!(found(job(Probe::Http(Box::new(believed)))).await.0, CheckStatus::Passing);
+    assert_eq!(probe_result(job(Probe::Http(Box::new(believed)))).await.0, CheckStatus::Passing);
 }
 
 #[tokio::test]
@@ -210,7 +211,7 @@ async fn a_server_that_requires_a_client_certificate_gets_the_configured_one() {
         let accepted = acceptor.accept(stream);
         async move {
             if let Ok(stream) = accepted.await {
-                answer(stream).await;
+                serve_request(stream).await;
             }
         }
     })
@@ -221,13 +222,13 @@ async fn a_server_that_requires_a_client_certificate_gets_the_configured_one() {
     std::fs::write(&cert_file, client.cert.pem()).unwrap();
     let check = || job(Probe::Http(Box::new(http(format!("https://{address}/ok")))));
     let anonymous = CheckTls { client: None, ca_file: Some(ca_file) };
-    assert_eq!(found_with(check(), &anonymous).await.0, CheckStatus::Critical);
+    assert_eq!(probe_result_with(check(), &anonymous).await.0, CheckStatus::Critical);
     let files =
         CheckTls { client: Some(crate::tls::ClientFiles { cert_file, key_file: key_file.clone() }), ..anonymous };
-    let (status, output) = found_with(check(), &files).await;
+    let (status, output) = probe_result_with(check(), &files).await;
     assert!(status == CheckStatus::Critical && output.contains("checks.key"), "the missing file is named: {output}");
     std::fs::write(&key_file, client.signing_key.serialize_pem()).unwrap();
-    let (status, output) = found_with(check(), &files).await;
+    let (status, output) = probe_result_with(check(), &files).await;
     assert_eq!(status, CheckStatus::Passing, "{output}");
 }
 
@@ -237,9 +238,9 @@ async fn tcp_passes_while_a_server_listens() {
     let listener = TcpListener::bind("127.0.1.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let tcp = || job(Probe::Tcp { address: address.clone(), tls: None });
-    assert_eq!(found(tcp()).await, (CheckStatus::Passing, format!("TCP connect {address}: Success")));
+    assert_eq!(probe_result(tcp()).await, (CheckStatus::Passing, format!("TCP connect {address}: Success")));
     drop(listener);
-    assert_eq!(found(tcp()).await.0, CheckStatus::Critical);
+    assert_eq!(probe_result(tcp()).await.0, CheckStatus::Critical);
 }
 
 #[tokio::test]
@@ -247,9 +248,9 @@ async fn udp_passes_unless_it_is_refused() {
     let socket = UdpSocket::bind("127.0.1.1:0").await.unwrap();
     let address = socket.local_addr().unwrap().to_string();
     let udp = || Job { timeout: Duration::from_millis(200), ..job(Probe::Udp { address: address.clone() }) };
-    assert_eq!(found(udp()).await.0, CheckStatus::Passing, "a silent server");
+    assert_eq!(probe_result(udp()).await.0, CheckStatus::Passing, "a silent server");
     drop(socket);
-    assert_eq!(found(udp()).await.0, CheckStatus::Critical);
+    assert_eq!(probe_result(udp()).await.0, CheckStatus::Critical);
 }
 
 #[tokio::test]
@@ -261,7 +262,7 @@ async fn a_silent_server_is_critical_after_the_timeout() {
     .await;
     let probe = Probe::Http(Box::new(http(format!("http://{address}/"))));
     let job = Job { timeout: Duration::from_millis(100), ..job(probe) };
-    assert_eq!(found(job).await, (CheckStatus::Critical, "Timed out (100ms) running check".to_owned()));
+    assert_eq!(probe_result(job).await, (CheckStatus::Critical, "Timed out (100ms) running check".to_owned()));
 }
 
 /// A health service that reports "up" as serving and "down" as not serving, and knows no other service.
@@ -305,7 +306,7 @@ async fn grpc_passes_if_the_health_service_reports_serving() {
             tls_skip_verify: false,
             tls_server_name: String::new(),
         };
-        let (is, output) = found(job(probe)).await;
+        let (is, output) = probe_result(job(probe)).await;
         assert!(is == status && output.contains(text), "{is:?} {output}");
     }
 }
@@ -313,16 +314,16 @@ async fn grpc_passes_if_the_health_service_reports_serving() {
 #[tokio::test]
 async fn a_script_is_judged_by_its_exit_code_and_killed_when_it_takes_too_long() {
     let script = |text: &str| job(Probe::Script { args: ["/bin/sh", "-c", text].map(str::to_owned).into() });
-    assert_eq!(found(script("echo out; echo err >&2")).await, (CheckStatus::Passing, "out\nerr\n".to_owned()));
-    assert_eq!(found(script("echo hi; exit 1")).await, (CheckStatus::Warning, "hi\n".to_owned()));
-    assert_eq!(found(script("exit 2")).await.0, CheckStatus::Critical);
-    let (status, output) = found(script("head -c 5000 /dev/zero | tr '\\0' x")).await;
+    assert_eq!(probe_result(script("echo out; echo err >&2")).await, (CheckStatus::Passing, "out\nerr\n".to_owned()));
+    assert_eq!(probe_result(script("echo hi; exit 1")).await, (CheckStatus::Warning, "hi\n".to_owned()));
+    assert_eq!(probe_result(script("exit 2")).await.0, CheckStatus::Critical);
+    let (status, output) = probe_result(script("head -c 5000 /dev/zero | tr '\\0' x")).await;
     assert_eq!(status, CheckStatus::Passing);
     assert!(output.starts_with("Captured 4096 of 5000 bytes\n...\nxxx"), "{output}");
     let slow = Job { timeout: Duration::from_millis(300), ..script("echo begun; sleep 60 & wait") };
     let expected = "Timed out (300ms) running check\n\nbegun\n";
-    assert_eq!(found(slow).await, (CheckStatus::Critical, expected.to_owned()));
-    let none = found(job(Probe::Script { args: vec!["/nonexistent".to_owned()] })).await;
+    assert_eq!(probe_result(slow).await, (CheckStatus::Critical, expected.to_owned()));
+    let none = probe_result(job(Probe::Script { args: vec!["/nonexistent".to_owned()] })).await;
     assert!(none.0 == CheckStatus::Critical && none.1.starts_with("run /nonexistent: "), "{none:?}");
 }
 
@@ -343,7 +344,7 @@ async fn a_redirect_to_another_port_names_that_port_as_its_host_and_uses_the_cre
         }
     })
     .await;
-    let (_, output) = found(job(Probe::Http(Box::new(http(format!("http://{first}/")))))).await;
+    let (_, output) = probe_result(job(Probe::Http(Box::new(http(format!("http://{first}/")))))).await;
     assert!(output.contains(&format!("host: {target}\r\n")), "{output}");
     assert!(output.contains("authorization: Basic dTpw\r\n"), "{output}");
 }
@@ -367,7 +368,7 @@ async fn serve_tls(certificate: CertificateDer<'static>, key: &rcgen::KeyPair) -
 async fn without_verification_the_certificate_is_not_even_parsed() {
     let address = serve_tls(b"no version of X.509".to_vec().into(), &rcgen::KeyPair::generate().unwrap()).await;
     let tls = Some(Tls { skip_verify: true, server_name: String::new() });
-    let (status, output) = found(job(Probe::Tcp { address, tls })).await;
+    let (status, output) = probe_result(job(Probe::Tcp { address, tls })).await;
     assert_eq!(status, CheckStatus::Passing, "{output}");
 }
 
@@ -412,7 +413,7 @@ async fn a_server_with_ipv6_only_is_found_as_localhost_and_with_a_zone() {
     let port = socket.local_addr().unwrap().port();
     for host in ["localhost", "[::1%lo]"] {
         let udp = job(Probe::Udp { address: format!("{host}:{port}") });
-        let (status, output) = found(Job { timeout: Duration::from_millis(200), ..udp }).await;
+        let (status, output) = probe_result(Job { timeout: Duration::from_millis(200), ..udp }).await;
         assert_eq!(status, CheckStatus::Passing, "{output}");
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The first attempts of each client get rows, and further ones are counted. All of them together have a fixed share of the table.
 
-use super::{Event, Outcome, PERMITTED, Row};
+use super::{Event, OUTCOME_OK, Outcome, Row};
 use crate::clock::Timestamp;
 use crate::raft::Consensus;
 use konsul_state::{AUDIT_ROWS_MAX, StateError, View};
@@ -10,16 +10,16 @@ use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Number of attempts of one client that get their own rows. After that, one row per [`EVERY`] contains the number of the others.
-const ROWS_OF_ONE: u64 = 3;
+/// Number of attempts of one client that get their own rows. After that, one row per [`SUMMARY_INTERVAL`] contains the number of the others.
+const ROWS_PER_CLIENT: u64 = 3;
 /// Number of clients that are counted separately. All others share one count.
 const CLIENTS_MAX: usize = 32;
-const EVERY: Duration = Duration::from_secs(600);
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Largest number of rows of refused attempts in the table.
-const SHARE: usize = 1_000;
+const ROW_QUOTA: usize = 1_000;
 /// Rows per day that are allowed beyond the share, so that the table also shows an attack that follows a long one.
-const DAILY: usize = 8;
+const EXTRA_ROWS_PER_DAY: usize = 8;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Refused attempts since the last sums.
@@ -58,12 +58,12 @@ impl Repeats {
         }
         let tried = self.clients.entry(origin).or_default();
         *tried += 1;
-        *tried <= ROWS_OF_ONE
+        *tried <= ROWS_PER_CLIENT
     }
 
-    /// Returns a row for each client with attempts that were only counted, once per [`EVERY`].
-    pub(super) fn sums(&mut self, now: Timestamp) -> Vec<Event> {
-        if now.since(self.since) < EVERY {
+    /// Returns a row for each client with attempts that were only counted, once per [`SUMMARY_INTERVAL`].
+    pub(super) fn summaries(&mut self, now: Timestamp) -> Vec<Event> {
+        if now.since(self.since) < SUMMARY_INTERVAL {
             return Vec::new();
         }
         self.since = now;
@@ -72,7 +72,7 @@ impl Repeats {
             Event { event, who, from, what, outcome }
         };
         let clients = std::mem::take(&mut self.clients).into_iter();
-        let counted = clients.filter_map(|(origin, tried)| Some((origin, tried.checked_sub(ROWS_OF_ONE)?)));
+        let counted = clients.filter_map(|(origin, tried)| Some((origin, tried.checked_sub(ROWS_PER_CLIENT)?)));
         let (who, from, why) = ("other clients".to_owned(), String::new(), String::new());
         let other = Origin { event: super::event::AUDIT, who, from, why };
         let all = counted.chain([(other, std::mem::take(&mut self.others))]);
@@ -102,16 +102,16 @@ impl FirstOfDay {
 }
 
 /// Removes refused attempts for which the table has no space. The log of the node contains them.
-pub(super) fn within_share(consensus: &Consensus, rows: Vec<Row>, now_ms: u64) -> Vec<Row> {
+pub(super) fn within_quota(consensus: &Consensus, rows: Vec<Row>, now_ms: u64) -> Vec<Row> {
     let is_attempt = |row: &Row| is_attempt(row.event.event, &row.outcome);
     if !rows.iter().any(is_attempt) {
         return rows;
     }
     // If the state cannot be read, all rows are written.
-    let mut room = consensus.state().view().and_then(|view| room(&view, now_ms)).unwrap_or(usize::MAX);
+    let mut left = consensus.state().view().and_then(|view| rows_left(&view, now_ms)).unwrap_or(usize::MAX);
     let has_room = |row: &Row| {
-        let is_kept = !is_attempt(row) || room > 0;
-        room = room.saturating_sub(usize::from(is_attempt(row)));
+        let is_kept = !is_attempt(row) || left > 0;
+        left = left.saturating_sub(usize::from(is_attempt(row)));
         is_kept
     };
     rows.into_iter().filter(has_room).collect()
@@ -119,27 +119,27 @@ pub(super) fn within_share(consensus: &Consensus, rows: Vec<Row>, now_ms: u64) -
 
 /// Returns whether the event is an unsuccessful attempt of a client. `STATE_DIFFERS` is a finding of the cluster itself.
 fn is_attempt(event: &str, outcome: &str) -> bool {
-    outcome != PERMITTED && event != super::event::STATE_DIFFERS
+    outcome != OUTCOME_OK && event != super::event::STATE_DIFFERS
 }
 
 /// Returns how many more rows of refused attempts the table may take.
-fn room(view: &View, now_ms: u64) -> Result<usize, StateError> {
+fn rows_left(view: &View, now_ms: u64) -> Result<usize, StateError> {
     let rows = view.audit(None, usize::try_from(AUDIT_ROWS_MAX).unwrap_or(usize::MAX))?;
     let attempts = rows.iter().map(|row| row.event).filter(|event| is_attempt(event.event, event.outcome));
     let times: Vec<u64> = attempts.map(|event| event.time_ms).collect();
-    Ok(room_beside(&times, now_ms))
+    Ok(quota_left(&times, now_ms))
 }
 
-fn room_beside(times: &[u64], now_ms: u64) -> usize {
+fn quota_left(times: &[u64], now_ms: u64) -> usize {
     let of_today = times.iter().filter(|time_ms| now_ms.saturating_sub(**time_ms) < DAY_MS).count();
-    SHARE.saturating_sub(times.len()).max(DAILY.saturating_sub(of_today))
+    ROW_QUOTA.saturating_sub(times.len()).max(EXTRA_ROWS_PER_DAY.saturating_sub(of_today))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn tried(from: &str) -> Event {
+    fn attempt_from(from: &str) -> Event {
         let outcome = Outcome::Refused("Permission denied".to_owned());
         Event {
             event: super::super::event::ACL_CHANGE,
@@ -151,32 +151,33 @@ mod tests {
     }
 
     #[test]
-    fn the_first_attempts_of_a_client_have_rows_and_the_others_one_number() {
+    fn the_first_attempts_get_rows_and_the_rest_are_summarized() {
         let at = |secs| Timestamp::from_start(Duration::from_secs(secs));
         let mut repeats = Repeats::default();
         let with_row = |repeats: &mut Repeats, n: u16| {
-            (0..n).filter(|port| repeats.has_row(&tried(&format!("10.0.0.9:{port}")), "")).count()
+            (0..n).filter(|port| repeats.has_row(&attempt_from(&format!("10.0.0.9:{port}")), "")).count()
         };
         assert_eq!(with_row(&mut repeats, 1000), 3);
-        assert!(repeats.has_row(&tried("10.0.0.8:1"), ""), "another client");
-        assert_eq!(Origin::of(&tried("[2001:db8::9]:1"), ""), Origin::of(&tried("2001:db8::9"), ""));
-        assert!(repeats.sums(at(599)).is_empty());
-        let sums = repeats.sums(at(600));
-        let told: Vec<(&str, &str)> = sums.iter().map(|sum| (sum.from.as_str(), sum.what.as_str())).collect();
-        assert_eq!(told, [("10.0.0.9", "and 997 more attempts")]);
+        assert!(repeats.has_row(&attempt_from("10.0.0.8:1"), ""), "another client");
+        assert_eq!(Origin::of(&attempt_from("[2001:db8::9]:1"), ""), Origin::of(&attempt_from("2001:db8::9"), ""));
+        assert!(repeats.summaries(at(599)).is_empty());
+        let sums = repeats.summaries(at(600));
+        let reported: Vec<(&str, &str)> = sums.iter().map(|sum| (sum.from.as_str(), sum.what.as_str())).collect();
+        assert_eq!(reported, [("10.0.0.9", "and 997 more attempts")]);
         assert_eq!(with_row(&mut repeats, 10), 3, "the next period");
         for client in 0..100 {
-            repeats.has_row(&tried(&format!("10.0.1.{client}:1")), "");
+            repeats.has_row(&attempt_from(&format!("10.0.1.{client}:1")), "");
         }
-        let sums = repeats.sums(at(1200));
+        let sums = repeats.summaries(at(1200));
         assert!(sums.iter().any(|sum| sum.who == "other clients" && sum.what == "and 69 more attempts"), "{sums:?}");
     }
 
     #[test]
-    fn repeated_work_has_one_row_a_day_for_each_client_and_folder() {
+    fn routine_operations_get_one_row_a_day_per_client_and_prefix() {
         let at = |hours: u64| Timestamp::from_start(Duration::from_secs(hours * 3600));
         let mut routine = FirstOfDay::default();
-        let mut has_row = |from: &str, topic: &str, hours| routine.has_row(&tried(from), topic.to_owned(), at(hours));
+        let mut has_row =
+            |from: &str, topic: &str, hours| routine.has_row(&attempt_from(from), topic.to_owned(), at(hours));
         assert!(has_row("10.0.0.9:1", "app", 0) && !has_row("10.0.0.9:2", "app", 23), "one client");
         assert!(has_row("10.0.0.9:1", "jobs", 23) && has_row("10.0.0.8:1", "app", 23));
         assert!(has_row("10.0.0.9:3", "app", 24), "the next day");
@@ -185,12 +186,12 @@ mod tests {
     }
 
     #[test]
-    fn refused_attempts_have_a_tenth_of_the_table_and_then_a_few_a_day() {
+    fn refused_attempts_are_limited_to_a_quota_of_rows() {
         let (now, old) = (10 * DAY_MS, DAY_MS);
         let table = [(0, 0, 1_000), (900, 0, 100), (0, 990, 10), (0, 1_000, 0), (1_000, 0, 8), (1_000, 3, 5)];
-        for (before, today, room) in table {
+        for (before, today, left) in table {
             let times = [vec![old; before], vec![now; today]].concat();
-            assert_eq!(room_beside(&times, now), room, "{before} {today}");
+            assert_eq!(quota_left(&times, now), left, "{before} {today}");
         }
     }
 }

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_taken_only_with_the_proof_that_the_asker_holds_it() {
+    fn a_key_is_accepted_only_with_proof_of_possession() {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let good = csr(&key);
         let taken = ProvenKey::of_csr(&good).unwrap();

@@ -25,10 +25,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How long a CA is valid.
-const LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// How far certificates are dated back at most. Up to this limit, a certificate is valid for as long before its creation as after
 /// it. Hosts whose clocks were ahead when the cluster was formed, or are behind now, therefore accept it as well.
-const BACKDATED_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+const BACKDATE_PERIOD_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The reason why a CA cannot do what was requested.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum CaError {
     #[error("the CA certificate")]
     Certificate(#[source] tls::NotX509),
     #[error("the sealed key does not match the CA certificate")]
-    OtherKey,
+    KeyMismatch,
     #[error("{name:?} is not valid in a certificate; a node name has 1 to 63 letters, digits, '-', '_' and '.'")]
     Name { name: String },
     #[error(
@@ -72,19 +72,19 @@ pub struct Subject {
 
 /// The time of signing, and how long the certificate is valid after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Term {
+pub struct IssuePeriod {
     pub now_ms: u64,
-    pub life: Duration,
+    pub lifetime: Duration,
 }
 
 /// Names and addresses that every host has.
-const OF_EVERY_HOST: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 impl Subject {
     /// Returns the host names and addresses in the certificate, which clients of the API check.
     fn host_names(&self) -> Vec<SanType> {
         let mut names: Vec<&str> = vec![&self.name];
-        names.extend(self.hosts.iter().map(String::as_str).chain(OF_EVERY_HOST));
+        names.extend(self.hosts.iter().map(String::as_str).chain(LOOPBACK_NAMES));
         let in_dns = format!("{}.node.consul", self.name.trim_end_matches('.'));
         names.extend([in_dns.as_str(), "consul.service.consul"]);
         let mut seen = BTreeSet::new();
@@ -100,27 +100,27 @@ impl Ca {
     /// Creates a CA with a new key.
     pub fn create(cluster_id: [u8; 16], now_ms: u64) -> Result<Ca, CaError> {
         let key = new_key()?;
-        let params = authority_params(cluster_id, Term { now_ms, life: LIFE }, 1)?;
-        let certificate = params.self_signed(&key).map_err(crypto("sign the CA certificate"))?;
+        let params = ca_params(cluster_id, IssuePeriod { now_ms, lifetime: CA_LIFETIME }, 1)?;
+        let certificate = params.self_signed(&key).map_err(crypto_error("sign the CA certificate"))?;
         Ca::of(certificate.into(), key)
     }
 
     fn of(certificate: CertificateDer<'static>, key: KeyPair) -> Result<Ca, CaError> {
         let facts = CertInfo::of(&certificate).map_err(CaError::Certificate)?;
         if spki_sha256(&key) != facts.spki_sha256 {
-            return Err(CaError::OtherKey);
+            return Err(CaError::KeyMismatch);
         }
-        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(crypto("read the CA certificate"))?;
+        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(crypto_error("read the CA certificate"))?;
         Ok(Ca { certificate, facts, issuer })
     }
 
     /// Opens the CA in a record with the sealing key.
     pub fn unseal(cluster_id: [u8; 16], generation: &Generation, with: &SealingKey) -> Result<Ca, CaError> {
-        let bound_to = bound_to(cluster_id, &generation.certificate);
+        let bound_to = associated_data(cluster_id, &generation.certificate);
         let key = with.unseal(&generation.sealed_key, &bound_to)?;
         let key = PrivatePkcs8KeyDer::from(key);
         let key = KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ECDSA_P256_SHA256);
-        Ca::of(generation.certificate.clone(), key.map_err(crypto("read the CA key"))?)
+        Ca::of(generation.certificate.clone(), key.map_err(crypto_error("read the CA key"))?)
     }
 
     /// Seals the CA for its record. `predecessor` signs a bridge to it, for nodes that trust only the old one.
@@ -131,7 +131,8 @@ impl Ca {
         under: &SealingKey,
         predecessor: Option<&Ca>,
     ) -> Result<Generation, CaError> {
-        let sealed_key = under.seal(self.issuer.key().serialized_der(), &bound_to(cluster_id, &self.certificate))?;
+        let sealed_key =
+            under.seal(self.issuer.key().serialized_der(), &associated_data(cluster_id, &self.certificate))?;
         let bridge = predecessor.map(|predecessor| predecessor.bridge_to(self, cluster_id)).transpose()?;
         let (number, stage) = place;
         let certificate = self.certificate.clone();
@@ -141,13 +142,13 @@ impl Ca {
     fn bridge_to(&self, successor: &Ca, cluster_id: [u8; 16]) -> Result<Bridge, CaError> {
         let validity = successor.facts.validity;
         let until_ms = validity.not_after_ms.min(self.facts.validity.not_after_ms);
-        let life = Duration::from_millis(until_ms.saturating_sub(validity.not_before_ms));
+        let lifetime = Duration::from_millis(until_ms.saturating_sub(validity.not_before_ms));
         // The successor may sign a bridge itself, and so on.
-        let mut params = authority_params(cluster_id, Term { now_ms: validity.not_before_ms, life }, BRIDGES_MAX)?;
+        let mut params = ca_params(cluster_id, IssuePeriod { now_ms: validity.not_before_ms, lifetime }, BRIDGES_MAX)?;
         params.use_authority_key_identifier_extension = true;
         let crossed = params.signed_by(successor.issuer.key(), &self.issuer);
-        let crossed = crossed.map_err(crypto("sign the certificate of the next CA"))?;
-        Ok(Bridge { predecessor: self.certificate.clone(), crossed: crossed.into() })
+        let crossed = crossed.map_err(crypto_error("sign the certificate of the next CA"))?;
+        Ok(Bridge { predecessor: self.certificate.clone(), cross_signed: crossed.into() })
     }
 
     /// Returns the certificate of the CA.
@@ -161,19 +162,19 @@ impl Ca {
     }
 
     /// Signs a certificate. Only the key is taken from the request; `subject` says who the certificate is for.
-    pub fn issue(&self, csr: &[u8], subject: &Subject, term: Term) -> Result<CertificateDer<'static>, CaError> {
+    pub fn issue(&self, csr: &[u8], subject: &Subject, term: IssuePeriod) -> Result<CertificateDer<'static>, CaError> {
         let key = ProvenKey::of_csr(csr)?;
         if !is_node_name(&subject.name) {
             return Err(CaError::Name { name: subject.name.clone() });
         }
-        let authority_ends_ms = self.facts.validity.not_after_ms;
-        if term.now_ms >= authority_ends_ms {
-            return Err(CaError::Expired { not_after: tls::date(authority_ends_ms) });
+        let ca_ends_ms = self.facts.validity.not_after_ms;
+        if term.now_ms >= ca_ends_ms {
+            return Err(CaError::Expired { not_after: tls::date(ca_ends_ms) });
         }
-        let left = Duration::from_millis(authority_ends_ms - term.now_ms);
-        let mut params = params(&subject.name, Term { life: term.life.min(left), ..term })?;
+        let left = Duration::from_millis(ca_ends_ms - term.now_ms);
+        let mut params = params(&subject.name, IssuePeriod { lifetime: term.lifetime.min(left), ..term })?;
         let uri = |text: String| -> Result<SanType, CaError> {
-            Ok(SanType::URI(text.as_str().try_into().map_err(crypto("write the node's URI"))?))
+            Ok(SanType::URI(text.as_str().try_into().map_err(crypto_error("write the node's URI"))?))
         };
         params.subject_alt_names = vec![uri(format!("{NODE_URI}{}", subject.name))?, uri(subject.member.to_string())?];
         params.subject_alt_names.extend(subject.host_names());
@@ -182,20 +183,20 @@ impl Ca {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let signed = params.signed_by(key.public_key(), &self.issuer);
-        Ok(signed.map_err(crypto("sign the node's certificate"))?.into())
+        Ok(signed.map_err(crypto_error("sign the node's certificate"))?.into())
     }
 }
 
 /// Returns how long a certificate of [`Ca::issue`] is valid from its creation, without the time that it was dated back.
-pub fn life_of(validity: Validity) -> Duration {
+pub fn lifetime_of(validity: Validity) -> Duration {
     let whole = validity.length();
-    whole.saturating_sub(BACKDATED_MAX).max(whole / 2)
+    whole.saturating_sub(BACKDATE_PERIOD_MAX).max(whole / 2)
 }
 
 /// Creates a key for a node, and the request for its certificate (DER).
-pub fn request() -> Result<(KeyPair, Vec<u8>), CaError> {
+pub fn new_csr() -> Result<(KeyPair, Vec<u8>), CaError> {
     let key = new_key()?;
-    let csr = request_with(&key)?;
+    let csr = csr_for(&key)?;
     Ok((key, csr))
 }
 
@@ -205,36 +206,36 @@ pub fn spki_sha256(key: &KeyPair) -> [u8; 32] {
 }
 
 /// Returns a request for a certificate of this key (DER).
-pub fn request_with(key: &KeyPair) -> Result<Vec<u8>, CaError> {
+pub fn csr_for(key: &KeyPair) -> Result<Vec<u8>, CaError> {
     let mut params = CertificateParams::default();
     // This name is ignored: the CA knows who it signs for.
     params.distinguished_name.push(DnType::CommonName, "konsul");
-    let csr = params.serialize_request(key).map_err(crypto("write a certificate signing request"))?;
+    let csr = params.serialize_request(key).map_err(crypto_error("write a certificate signing request"))?;
     Ok(csr.der().to_vec())
 }
 
 /// Creates a key for a node.
 pub fn new_key() -> Result<KeyPair, CaError> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(crypto("make a key"))
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(crypto_error("make a key"))
 }
 
-fn crypto(what: &'static str) -> impl FnOnce(rcgen::Error) -> CaError {
+fn crypto_error(what: &'static str) -> impl FnOnce(rcgen::Error) -> CaError {
     move |source| CaError::Crypto { what, source }
 }
 
 /// Binds a sealed key to its certificate and cluster: it cannot be opened for others.
-fn bound_to(cluster_id: [u8; 16], certificate: &CertificateDer<'_>) -> Vec<u8> {
+fn associated_data(cluster_id: [u8; 16], certificate: &CertificateDer<'_>) -> Vec<u8> {
     [b"konsul ca key v1".as_slice(), &cluster_id, &tls::fingerprint(certificate)].concat()
 }
 
-fn authority_params(cluster_id: [u8; 16], term: Term, path_len: u8) -> Result<CertificateParams, CaError> {
+fn ca_params(cluster_id: [u8; 16], term: IssuePeriod, path_len: u8) -> Result<CertificateParams, CaError> {
     let mut params = params(&format!("Konsul CA {}", uuid::Uuid::from_bytes(cluster_id)), term)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_len));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
 }
 
-fn params(common_name: &str, term: Term) -> Result<CertificateParams, CaError> {
+fn params(common_name: &str, term: IssuePeriod) -> Result<CertificateParams, CaError> {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, common_name);
     let mut serial = [0; 16];
@@ -244,9 +245,9 @@ fn params(common_name: &str, term: Term) -> Result<CertificateParams, CaError> {
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     // Certificates contain times in whole seconds.
     let at = |ms: u64| date_time_ymd(1970, 1, 1) + Duration::from_secs(ms / 1_000);
-    let backdated = BACKDATED_MAX.min(term.life);
+    let backdated = BACKDATE_PERIOD_MAX.min(term.lifetime);
     params.not_before = at(term.now_ms.saturating_sub(millis(backdated)));
-    params.not_after = at(term.now_ms.saturating_add(millis(term.life)));
+    params.not_after = at(term.now_ms.saturating_add(millis(term.lifetime)));
     Ok(params)
 }
 

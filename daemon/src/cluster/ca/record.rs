@@ -46,7 +46,7 @@ pub struct Generation {
 pub struct Bridge {
     pub predecessor: CertificateDer<'static>,
     /// A certificate for the successor's key, signed by the predecessor.
-    pub crossed: CertificateDer<'static>,
+    pub cross_signed: CertificateDer<'static>,
 }
 
 /// All CAs of a cluster. One signs; during a rotation a second one is trusted as well.
@@ -54,7 +54,7 @@ pub struct Bridge {
 pub struct CaRecord {
     generations: Vec<Generation>,
     /// The bridges between earlier CAs, newest first. They are in a record of their own, because earlier releases read this one.
-    older: Vec<Bridge>,
+    older_bridges: Vec<Bridge>,
 }
 
 /// The reason why a step of a rotation is not possible now.
@@ -64,25 +64,25 @@ pub enum RotationError {
         "a rotation is already in progress: CA {number} is {stage:?}; wait for its end, or see `konsulctl ca \
          status`"
     )]
-    UnderWay { number: u64, stage: Stage },
+    InProgress { number: u64, stage: Stage },
     #[error("no CA is waiting to become active")]
-    NothingNext,
+    NoNextCa,
 }
 
 impl CaRecord {
     /// Creates the record of a new cluster.
     pub fn founded(first: Generation) -> CaRecord {
         assert_eq!(first.stage, Stage::Active, "the first CA signs");
-        CaRecord { generations: vec![first], older: Vec::new() }
+        CaRecord { generations: vec![first], older_bridges: Vec::new() }
     }
 
     /// Returns the CA that signs.
     pub fn active(&self) -> &Generation {
-        self.of(Stage::Active).expect("no record is made or decoded without it")
+        self.in_stage(Stage::Active).expect("no record is made or decoded without it")
     }
 
     /// Returns the CA in this stage, if there is one. There are never two.
-    pub fn of(&self, stage: Stage) -> Option<&Generation> {
+    pub fn in_stage(&self, stage: Stage) -> Option<&Generation> {
         self.generations.iter().find(|generation| generation.stage == stage)
     }
 
@@ -98,13 +98,13 @@ impl CaRecord {
 
     /// Returns the certificates that lead a joining node, or an agent that was off, from an older CA to the one that signs.
     pub fn bridges(&self) -> Vec<CertificateDer<'static>> {
-        self.all_bridges().flat_map(|bridge| [bridge.crossed.clone(), bridge.predecessor.clone()]).collect()
+        self.all_bridges().flat_map(|bridge| [bridge.cross_signed.clone(), bridge.predecessor.clone()]).collect()
     }
 
     /// Returns the bridges to the active CA and to earlier ones, newest first.
     fn all_bridges(&self) -> impl Iterator<Item = &Bridge> {
         let newest = self.active().bridge.as_ref();
-        let older = self.older.iter().filter(move |bridge| Some(*bridge) != newest);
+        let older = self.older_bridges.iter().filter(move |bridge| Some(*bridge) != newest);
         newest.into_iter().chain(older).take(BRIDGES_MAX.into())
     }
 
@@ -115,7 +115,7 @@ impl CaRecord {
 
     /// Adds the bridges between earlier CAs, which [`CaRecord::encode_bridges`] has encoded.
     pub fn with_bridges(self, bytes: &[u8]) -> Result<CaRecord, DecodeError> {
-        Ok(CaRecord { older: decode_versioned(VERSION, "record of the bridges between CAs", bytes)?, ..self })
+        Ok(CaRecord { older_bridges: decode_versioned(VERSION, "record of the bridges between CAs", bytes)?, ..self })
     }
 
     /// Returns the number for a new CA.
@@ -127,16 +127,16 @@ impl CaRecord {
     pub fn with_next(&self, next: Generation) -> Result<CaRecord, RotationError> {
         assert_eq!(next.stage, Stage::Next, "it does not sign yet");
         if let Some(other) = self.generations.iter().find(|generation| generation.stage != Stage::Active) {
-            return Err(RotationError::UnderWay { number: other.number, stage: other.stage });
+            return Err(RotationError::InProgress { number: other.number, stage: other.stage });
         }
         let mut generations = self.generations.clone();
         generations.push(next);
-        Ok(CaRecord { generations, older: self.older.clone() })
+        Ok(CaRecord { generations, older_bridges: self.older_bridges.clone() })
     }
 
     /// Makes the next CA the active one. The old one is still trusted, but no longer signs.
     pub fn with_next_active(&self) -> Result<CaRecord, RotationError> {
-        self.of(Stage::Next).ok_or(RotationError::NothingNext)?;
+        self.in_stage(Stage::Next).ok_or(RotationError::NoNextCa)?;
         let mut generations = self.generations.clone();
         for generation in &mut generations {
             generation.stage = match generation.stage {
@@ -144,12 +144,12 @@ impl CaRecord {
                 Stage::Next => Stage::Active,
             };
         }
-        Ok(CaRecord { generations, older: self.older.clone() })
+        Ok(CaRecord { generations, older_bridges: self.older_bridges.clone() })
     }
 
     /// Removes all CAs but the active one. That completes a rotation, or aborts it if the next one does not sign yet.
-    pub fn settled(&self) -> CaRecord {
-        CaRecord { generations: vec![self.active().clone()], older: self.older.clone() }
+    pub fn with_active_only(&self) -> CaRecord {
+        CaRecord { generations: vec![self.active().clone()], older_bridges: self.older_bridges.clone() }
     }
 
     /// Returns whether no rotation is under way.
@@ -167,7 +167,7 @@ impl CaRecord {
         if count(Stage::Active) != 1 || count(Stage::Next) > 1 || count(Stage::Retiring) > 1 {
             return Err(DecodeError::Invalid { what: "stages of the CAs" });
         }
-        Ok(CaRecord { generations, older: Vec::new() })
+        Ok(CaRecord { generations, older_bridges: Vec::new() })
     }
 }
 
@@ -176,13 +176,16 @@ variants!(Stage { 1 => Active, 2 => Next, 3 => Retiring });
 impl Encode for Bridge {
     fn put(&self, to: &mut Writer) {
         to.bytes(&self.predecessor);
-        to.bytes(&self.crossed);
+        to.bytes(&self.cross_signed);
     }
 }
 
 impl Decode<'_> for Bridge {
     fn get(from: &mut Reader<'_>, _: &'static str) -> Result<Bridge, DecodeError> {
-        Ok(Bridge { predecessor: certificate(from, "preceding CA")?, crossed: certificate(from, "cross certificate")? })
+        Ok(Bridge {
+            predecessor: certificate(from, "preceding CA")?,
+            cross_signed: certificate(from, "cross certificate")?,
+        })
     }
 }
 
@@ -222,7 +225,7 @@ mod tests {
     fn generation(number: u64, stage: Stage) -> Generation {
         let bridge = (number > 1).then(|| Bridge {
             predecessor: CertificateDer::from(vec![9; 3]),
-            crossed: CertificateDer::from(vec![8; 2]),
+            cross_signed: CertificateDer::from(vec![8; 2]),
         });
         let (certificate, sealed_key) = (CertificateDer::from(vec![7; 4]), vec![6; 5]);
         Generation { number, stage, certificate, sealed_key, sealing_key: SealingKeyId([5; 8]), bridge }
@@ -233,24 +236,24 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_has_one_signer_at_every_moment() {
+    fn a_rotation_always_has_exactly_one_signer() {
         let first = CaRecord::founded(generation(1, Stage::Active));
         assert_eq!((first.is_settled(), first.next_number()), (true, 2));
-        assert_eq!(first.with_next_active(), Err(RotationError::NothingNext));
+        assert_eq!(first.with_next_active(), Err(RotationError::NoNextCa));
         let both = first.with_next(generation(2, Stage::Next)).unwrap();
         assert_eq!(stages(&both), [(1, Stage::Active), (2, Stage::Next)]);
         let again = both.with_next(generation(3, Stage::Next));
-        assert_eq!(again, Err(RotationError::UnderWay { number: 2, stage: Stage::Next }));
-        assert_eq!(stages(&both.settled()), [(1, Stage::Active)], "given up before it signed");
+        assert_eq!(again, Err(RotationError::InProgress { number: 2, stage: Stage::Next }));
+        assert_eq!(stages(&both.with_active_only()), [(1, Stage::Active)], "given up before it signed");
         let turned = both.with_next_active().unwrap();
         assert_eq!(stages(&turned), [(1, Stage::Retiring), (2, Stage::Active)]);
         assert_eq!((turned.roots().len(), turned.bridges().len()), (2, 2));
         assert!(turned.with_next(generation(3, Stage::Next)).is_err());
-        assert_eq!(stages(&turned.settled()), [(2, Stage::Active)]);
+        assert_eq!(stages(&turned.with_active_only()), [(2, Stage::Active)]);
     }
 
     #[test]
-    fn records_survive_the_log_and_the_first_version_is_read_for_ever() {
+    fn records_round_trip_and_version_1_stays_readable() {
         let record = CaRecord::founded(generation(1, Stage::Active)).with_next(generation(2, Stage::Next)).unwrap();
         assert_eq!(CaRecord::decode(&record.encode()), Ok(record));
         let first: Vec<u8> = [[1, 1, 1, 1, 4].as_slice(), &[7; 4], &[5], &[6; 5], &[5; 8], &[0]].concat();
@@ -258,16 +261,23 @@ mod tests {
     }
 
     #[test]
-    fn bridges_from_earlier_authorities_outlive_a_rotation_up_to_a_limit() {
+    fn bridges_from_earlier_cas_outlive_a_rotation_up_to_a_limit() {
         let bridge = |byte| Bridge {
             predecessor: CertificateDer::from(vec![byte, 1]),
-            crossed: CertificateDer::from(vec![byte, 2]),
+            cross_signed: CertificateDer::from(vec![byte, 2]),
         };
         let mut record = CaRecord::founded(generation(1, Stage::Active));
         for number in 2..9 {
             let kept = record.encode_bridges();
             let next = Generation { bridge: Some(bridge(number)), ..generation(number.into(), Stage::Next) };
-            record = record.with_next(next).unwrap().with_next_active().unwrap().settled().with_bridges(&kept).unwrap();
+            record = record
+                .with_next(next)
+                .unwrap()
+                .with_next_active()
+                .unwrap()
+                .with_active_only()
+                .with_bridges(&kept)
+                .unwrap();
             // The record of the bridges is written before the rotation begins, and also read while the same CA is active.
             let again = record.clone().with_bridges(&record.encode_bridges()).unwrap();
             assert_eq!(again.bridges(), record.bridges());
@@ -278,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_cannot_be_is_refused() {
+    fn an_inconsistent_record_is_refused() {
         let good = CaRecord::founded(generation(1, Stage::Active)).encode();
         for at in 0..good.len() {
             assert!(CaRecord::decode(&good[..at]).is_err(), "cut at {at}");
@@ -286,7 +296,7 @@ mod tests {
         assert!(CaRecord::decode(&[good.as_slice(), &[0]].concat()).is_err());
         for stages in [vec![], vec![Stage::Next], vec![Stage::Active, Stage::Active]] {
             let generations = (1..).zip(stages).map(|(n, stage)| generation(n, stage)).collect();
-            let record = CaRecord { generations, older: Vec::new() };
+            let record = CaRecord { generations, older_bridges: Vec::new() };
             assert!(CaRecord::decode(&record.encode()).is_err(), "{record:?}");
         }
     }

@@ -16,7 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// First word of each line of the file.
-const MARK: &str = "konsul-sealing-key-v1";
+const LINE_PREFIX: &str = "konsul-sealing-key-v1";
 /// Version of the format of sealed data: this version, a nonce, and the ciphertext with its tag.
 const SEALED_VERSION: u8 = 1;
 
@@ -62,9 +62,9 @@ pub enum SealingError {
     NotUnsealed { id: SealingKeyId },
     #[error("read the sealing keys {path}; check that the file exists and that this process may read it")]
     Read { path: PathBuf, source: io::Error },
-    #[error("{path} line {line} is not a sealing key; a line consists of `{MARK}` and 64 hex digits")]
+    #[error("{path} line {line} is not a sealing key; a line consists of `{LINE_PREFIX}` and 64 hex digits")]
     Malformed { path: PathBuf, line: usize },
-    #[error("{path} contains no sealing key; add a line with `{MARK}` and 64 hex digits")]
+    #[error("{path} contains no sealing key; add a line with `{LINE_PREFIX}` and 64 hex digits")]
     Empty { path: PathBuf },
     #[error("write the sealing keys")]
     Write(#[source] DurableError),
@@ -208,10 +208,10 @@ impl SealingKeys {
         }
         let mut keys = self.keys.clone();
         keys.push(key);
-        self.keep(keys)
+        self.store(keys)
     }
 
-    fn keep(&mut self, keys: Vec<SealingKey>) -> Result<(), SealingError> {
+    fn store(&mut self, keys: Vec<SealingKey>) -> Result<(), SealingError> {
         let dir = self.path.parent().expect("it was made from a directory and a name");
         durable::create_dir_all(dir).map_err(SealingError::Write)?;
         durable::write(&self.path, render(&keys).as_bytes()).map_err(SealingError::Write)?;
@@ -226,7 +226,7 @@ fn render(keys: &[SealingKey]) -> String {
          backups.\n",
     );
     for key in keys {
-        text.push_str(MARK);
+        text.push_str(LINE_PREFIX);
         text.push(' ');
         text.push_str(&hex(&key.0));
         text.push('\n');
@@ -238,7 +238,7 @@ fn parse(path: &Path, text: &str) -> Result<Vec<SealingKey>, SealingError> {
     let lines = text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
     let keys = lines.map(|(at, line)| {
         let malformed = || SealingError::Malformed { path: path.to_owned(), line: at + 1 };
-        let hex = line.strip_prefix(MARK).ok_or_else(malformed)?.trim();
+        let hex = line.strip_prefix(LINE_PREFIX).ok_or_else(malformed)?.trim();
         hex.parse::<Digest>().map(|key| SealingKey(key.0)).map_err(|_| malformed())
     });
     keys.collect()
@@ -279,7 +279,7 @@ mod tests {
     const FIXTURE: &str = "01000102030405060708090a0bfa9e6b724c63abe66bd5402efae3aca2780e1bb28644";
 
     #[test]
-    fn keys_are_kept_for_their_owner_only_and_found_again() {
+    fn stored_keys_are_private_and_can_be_reloaded() {
         let dir = tempfile::tempdir().unwrap();
         let mut keys = SealingKeys::in_data_dir(dir.path()).unwrap();
         assert_eq!(keys.newest(), None);
@@ -296,19 +296,19 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_somebody_else_are_read_and_never_written() {
+    fn external_keys_are_read_and_never_written() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("credential");
         assert!(matches!(SealingKeys::external(&path), Err(SealingError::Read { .. })));
         std::fs::write(&path, "# nothing\n\n").unwrap();
         assert!(matches!(SealingKeys::external(&path), Err(SealingError::Empty { .. })));
-        std::fs::write(&path, format!("{MARK} {}\n{MARK} zz\n", "ab".repeat(32))).unwrap();
+        std::fs::write(&path, format!("{LINE_PREFIX} {}\n{LINE_PREFIX} zz\n", "ab".repeat(32))).unwrap();
         assert!(matches!(SealingKeys::external(&path), Err(SealingError::Malformed { line: 2, .. })));
-        std::fs::write(&path, format!("{MARK} {}\n", "ab".repeat(32))).unwrap();
+        std::fs::write(&path, format!("{LINE_PREFIX} {}\n", "ab".repeat(32))).unwrap();
         let mut keys = SealingKeys::external(&path).unwrap();
         assert_eq!(keys.newest(), Some(&SealingKey([0xab; 32])));
         // Editors on Windows save the file like this.
-        std::fs::write(&path, format!("\u{feff}{MARK} {}\r\n\r\n", "ab".repeat(32))).unwrap();
+        std::fs::write(&path, format!("\u{feff}{LINE_PREFIX} {}\r\n\r\n", "ab".repeat(32))).unwrap();
         assert_eq!(SealingKeys::external(&path).unwrap().newest(), Some(&SealingKey([0xab; 32])));
         assert!(matches!(keys.add(SealingKey::create().unwrap()), Err(SealingError::External { .. })));
     }

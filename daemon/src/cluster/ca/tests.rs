@@ -13,8 +13,8 @@ fn subject(node_id: u64, name: &str) -> Subject {
     Subject { member: MemberId { cluster_id: CLUSTER, node_id }, name: name.to_owned(), hosts: Vec::new() }
 }
 
-fn term(life: Duration) -> Term {
-    Term { now_ms: NOW_MS, life }
+fn term(lifetime: Duration) -> IssuePeriod {
+    IssuePeriod { now_ms: NOW_MS, lifetime }
 }
 
 /// Returns whether webpki accepts this chain as a client's, with these CAs and at this time.
@@ -28,9 +28,9 @@ fn accepted(roots: &[&CertificateDer<'static>], chain: &[&CertificateDer<'static
 }
 
 #[test]
-fn a_certificate_names_the_member_we_mean_and_is_believed_for_its_time_only() {
+fn a_certificate_names_its_member_and_is_trusted_only_while_valid() {
     let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
-    let (_, csr) = request().unwrap();
+    let (_, csr) = new_csr().unwrap();
     let certificate = ca.issue(&csr, &subject(9, "n9"), term(3 * DAY)).unwrap();
     let facts = CertInfo::of(&certificate).unwrap();
     let certified = facts.certified.unwrap();
@@ -38,7 +38,7 @@ fn a_certificate_names_the_member_we_mean_and_is_believed_for_its_time_only() {
     let three_days_ms = 3 * 24 * 3_600_000;
     assert_eq!(facts.validity.not_before_ms, NOW_MS - three_days_ms, "clocks differ");
     assert_eq!(facts.validity.not_after_ms, NOW_MS + three_days_ms);
-    assert_eq!(life_of(facts.validity), 3 * DAY);
+    assert_eq!(lifetime_of(facts.validity), 3 * DAY);
     assert_eq!(
         (facts.issuer_key_id.is_some(), facts.issuer_key_id),
         (true, CertInfo::of(ca.certificate()).unwrap().key_id)
@@ -82,7 +82,7 @@ fn nothing_but_the_key_is_taken_from_a_request() {
 }
 
 #[test]
-fn a_sealed_authority_opens_with_its_key_in_its_cluster_and_signs_on() {
+fn a_sealed_ca_opens_only_with_its_key_and_cluster() {
     let (key, other) = (SealingKey::create().unwrap(), SealingKey::create().unwrap());
     let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
     let generation = ca.seal(CLUSTER, (1, Stage::Active), &key, None).unwrap();
@@ -90,7 +90,7 @@ fn a_sealed_authority_opens_with_its_key_in_its_cluster_and_signs_on() {
     let secret = ca.issuer.key().serialized_der();
     assert!(!generation.sealed_key.windows(16).any(|window| secret.windows(16).any(|part| part == window)));
     let again = Ca::unseal(CLUSTER, &generation, &key).unwrap();
-    let certificate = again.issue(&request().unwrap().1, &subject(1, "n1"), term(DAY)).unwrap();
+    let certificate = again.issue(&new_csr().unwrap().1, &subject(1, "n1"), term(DAY)).unwrap();
     assert!(accepted(&[ca.certificate()], &[&certificate], NOW_MS));
     assert!(matches!(Ca::unseal(CLUSTER, &generation, &other), Err(CaError::Sealing(_))));
     assert!(matches!(Ca::unseal([8; 16], &generation, &key), Err(CaError::Sealing(_))));
@@ -100,36 +100,36 @@ fn a_sealed_authority_opens_with_its_key_in_its_cluster_and_signs_on() {
 }
 
 #[test]
-fn a_bridge_leads_from_the_old_authority_to_certificates_of_the_new() {
+fn a_bridge_leads_from_the_old_ca_to_certificates_of_the_new() {
     let key = SealingKey::create().unwrap();
     let (old, new) = (Ca::create(CLUSTER, NOW_MS).unwrap(), Ca::create(CLUSTER, NOW_MS).unwrap());
     let bridge = new.seal(CLUSTER, (2, Stage::Next), &key, Some(&old)).unwrap().bridge.unwrap();
     assert_eq!(bridge.predecessor, *old.certificate());
-    let certificate = new.issue(&request().unwrap().1, &subject(1, "n1"), term(DAY)).unwrap();
-    assert!(accepted(&[old.certificate()], &[&certificate, &bridge.crossed], NOW_MS));
+    let certificate = new.issue(&new_csr().unwrap().1, &subject(1, "n1"), term(DAY)).unwrap();
+    assert!(accepted(&[old.certificate()], &[&certificate, &bridge.cross_signed], NOW_MS));
     assert!(!accepted(&[old.certificate()], &[&certificate], NOW_MS));
 }
 
 #[test]
-fn a_certificate_is_valid_as_long_before_it_was_made_as_afterwards_up_to_a_year() {
+fn a_certificate_is_backdated_by_its_lifetime_up_to_a_year() {
     let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
-    for (life, before) in [(DAY / 2880, DAY / 2880), (3 * DAY, 3 * DAY), (1000 * DAY, 365 * DAY)] {
-        let certificate = ca.issue(&request().unwrap().1, &subject(1, "n1"), term(life)).unwrap();
+    for (lifetime, before) in [(DAY / 2880, DAY / 2880), (3 * DAY, 3 * DAY), (1000 * DAY, 365 * DAY)] {
+        let certificate = ca.issue(&new_csr().unwrap().1, &subject(1, "n1"), term(lifetime)).unwrap();
         let validity = CertInfo::of(&certificate).unwrap().validity;
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap();
-        assert_eq!((validity.not_before_ms, validity.not_after_ms), (NOW_MS - ms(before), NOW_MS + ms(life)));
-        assert_eq!(life_of(validity), life);
+        assert_eq!((validity.not_before_ms, validity.not_after_ms), (NOW_MS - ms(before), NOW_MS + ms(lifetime)));
+        assert_eq!(lifetime_of(validity), lifetime);
     }
 }
 
 #[test]
-fn an_authority_signs_nothing_that_outlives_it_nor_after_its_end() {
+fn a_ca_signs_nothing_that_outlives_it_nor_after_its_end() {
     let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
     let end_ms = CertInfo::of(ca.certificate()).unwrap().validity.not_after_ms;
-    let csr = request().unwrap().1;
-    let last = ca.issue(&csr, &subject(1, "n1"), Term { now_ms: end_ms - 60_000, life: DAY }).unwrap();
+    let csr = new_csr().unwrap().1;
+    let last = ca.issue(&csr, &subject(1, "n1"), IssuePeriod { now_ms: end_ms - 60_000, lifetime: DAY }).unwrap();
     assert_eq!(CertInfo::of(&last).unwrap().validity.not_after_ms, end_ms);
-    let late = ca.issue(&csr, &subject(1, "n1"), Term { now_ms: end_ms, life: DAY });
+    let late = ca.issue(&csr, &subject(1, "n1"), IssuePeriod { now_ms: end_ms, lifetime: DAY });
     assert!(matches!(late, Err(CaError::Expired { .. })));
     for name in ["", "a/b", "ä", &"x".repeat(64)] {
         assert!(matches!(ca.issue(&csr, &subject(1, name), term(DAY)), Err(CaError::Name { .. })), "{name}");
@@ -137,9 +137,9 @@ fn an_authority_signs_nothing_that_outlives_it_nor_after_its_end() {
 }
 
 #[test]
-fn two_authorities_and_two_certificates_share_no_serial_number() {
+fn two_cas_and_two_certificates_share_no_serial_number() {
     let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
-    let csr = request().unwrap().1;
+    let csr = new_csr().unwrap().1;
     let serial = |certificate: CertificateDer<'static>| {
         x509_parser::parse_x509_certificate(&certificate).unwrap().1.raw_serial_as_string()
     };

@@ -3,8 +3,8 @@
 //! Records that cannot be used are skipped and logged. A domain without SRV records may have address records instead, if the
 //! configuration sets the port for them.
 
+use super::method_state::DiscoveryResult;
 use super::resolver::{addresses, ttl};
-use super::track::Answer;
 use futures_util::future::join_all;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::net::NetError;
@@ -45,13 +45,13 @@ struct Srv {
 const RECORDS_MAX: usize = 64;
 
 /// Queries the SRV records and the addresses of their targets.
-pub(super) async fn ask(config: &DnsConfig, resolver: &TokioResolver) -> Result<Answer, DnsError> {
+pub(super) async fn discover(config: &DnsConfig, resolver: &TokioResolver) -> Result<DiscoveryResult, DnsError> {
     // The trailing dot makes the name absolute, so that the search domains of this host are not added.
     let domain = format!("{}.", config.domain.trim_end_matches('.'));
     let name = format!("{}.{domain}", config.service);
     let records = match resolver.lookup(name.as_str(), RecordType::SRV).await {
         Ok(found) => found,
-        Err(error) if error.is_no_records_found() => return without_records(config, resolver, &domain).await,
+        Err(error) if error.is_no_records_found() => return domain_addresses(config, resolver, &domain).await,
         Err(source) => return Err(DnsError { name, source: Box::new(source) }),
     };
     let holds = ttl(records.answers());
@@ -62,16 +62,16 @@ pub(super) async fn ask(config: &DnsConfig, resolver: &TokioResolver) -> Result<
         // CNAME records that led to the SRV records.
         _ => None,
     });
-    let (usable, mut wrong) = sort_out(&name, services.take(RECORDS_MAX));
+    let (usable, mut wrong) = partition_usable(&name, services.take(RECORDS_MAX));
     let ordered = order(usable, &mut rand::rng());
     let resolved = join_all(ordered.iter().map(|srv| addresses(resolver, &srv.target))).await;
-    let mut answer = Answer { points: Vec::new(), ttl: holds, wrong: Vec::new() };
+    let mut answer = DiscoveryResult { points: Vec::new(), ttl: holds, warnings: Vec::new() };
     let mut failed = None;
     for (srv, found) in ordered.iter().zip(resolved) {
         match found {
             Ok(Some((addresses, holds))) => {
                 answer.ttl = answer.ttl.min(holds);
-                answer.points.extend(points(&addresses, srv.port));
+                answer.points.extend(contact_points(&addresses, srv.port));
             }
             Ok(None) => wrong.push(format!("{name} names {}, which has no address", srv.target)),
             Err(source) => {
@@ -80,7 +80,7 @@ pub(super) async fn ask(config: &DnsConfig, resolver: &TokioResolver) -> Result<
             }
         }
     }
-    answer.wrong = wrong;
+    answer.warnings = wrong;
     match failed {
         // An error, not an empty answer: the contact points that were found before stay in use.
         Some(error) if answer.points.is_empty() => Err(error),
@@ -89,22 +89,30 @@ pub(super) async fn ask(config: &DnsConfig, resolver: &TokioResolver) -> Result<
 }
 
 /// Returns the addresses of the domain itself, if a port is configured for them.
-async fn without_records(config: &DnsConfig, resolver: &TokioResolver, domain: &str) -> Result<Answer, DnsError> {
-    let nothing = Answer { points: Vec::new(), ttl: Duration::ZERO, wrong: Vec::new() };
+async fn domain_addresses(
+    config: &DnsConfig,
+    resolver: &TokioResolver,
+    domain: &str,
+) -> Result<DiscoveryResult, DnsError> {
+    let nothing = DiscoveryResult { points: Vec::new(), ttl: Duration::ZERO, warnings: Vec::new() };
     let Some(port) = config.port else {
         return Ok(nothing);
     };
     let found = addresses(resolver, domain).await;
     let found = found.map_err(|source| DnsError { name: domain.to_owned(), source: Box::new(source) })?;
-    Ok(found.map_or(nothing, |(addresses, ttl)| Answer { points: points(&addresses, port), ttl, wrong: Vec::new() }))
+    Ok(found.map_or(nothing, |(addresses, ttl)| DiscoveryResult {
+        points: contact_points(&addresses, port),
+        ttl,
+        warnings: Vec::new(),
+    }))
 }
 
-fn points(addresses: &[IpAddr], port: u16) -> Vec<String> {
+fn contact_points(addresses: &[IpAddr], port: u16) -> Vec<String> {
     addresses.iter().map(|address| SocketAddr::new(*address, port).to_string()).collect()
 }
 
 /// Separates usable records from those that lead nowhere.
-fn sort_out(name: &str, records: impl Iterator<Item = Srv>) -> (Vec<Srv>, Vec<String>) {
+fn partition_usable(name: &str, records: impl Iterator<Item = Srv>) -> (Vec<Srv>, Vec<String>) {
     let (mut usable, mut wrong) = (Vec::new(), Vec::new());
     for srv in records {
         if srv.target == "." {
@@ -180,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_are_odds() {
+    fn records_come_first_in_proportion_to_their_weight() {
         let found = orders(&[srv(1, 30, "a"), srv(1, 10, "b")]);
         // The draw is from 0..=40. Record a comes first for 11..=40, which is 30 of 41 cases.
         let share = f64::from(found["a b"]) / 10_000.0;
@@ -197,9 +205,9 @@ mod tests {
     }
 
     #[test]
-    fn records_that_lead_nowhere_are_sorted_out() {
+    fn unusable_records_are_skipped() {
         let records = [srv(1, 1, "a."), Srv { port: 0, ..srv(1, 1, "b.") }, srv(0, 0, ".")];
-        let (usable, wrong) = sort_out("_konsul._tcp.x.", records.into_iter());
+        let (usable, wrong) = partition_usable("_konsul._tcp.x.", records.into_iter());
         assert_eq!(usable, [srv(1, 1, "a.")]);
         assert_eq!(
             wrong,
@@ -212,7 +220,7 @@ mod tests {
 
     #[test]
     fn addresses_of_both_families_make_contact_points() {
-        let found = points(&["127.0.0.1".parse().unwrap(), "::1".parse().unwrap()], 8300);
+        let found = contact_points(&["127.0.0.1".parse().unwrap(), "::1".parse().unwrap()], 8300);
         assert_eq!(found, ["127.0.0.1:8300", "[::1]:8300"]);
     }
 }

@@ -7,9 +7,9 @@
 
 mod aws;
 mod dns_srv;
+mod method_state;
 mod resolver;
 mod static_list;
-mod track;
 
 pub use dns_srv::DnsConfig;
 
@@ -19,6 +19,7 @@ use crate::telemetry::chain;
 use futures_util::future::join_all;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
+use method_state::{DiscoveryResult, Failure, MethodState};
 use rand::RngExt;
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -26,7 +27,6 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
-use track::{Answer, Failure, Track};
 
 /// The discovery methods to use, with their settings. A method without settings is not used.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -120,13 +120,13 @@ pub struct Discovery {
     clock: Clock,
     metrics: DiscoveryMetrics,
     /// Number of successive rounds without a new contact point.
-    still: Mutex<u32>,
+    idle_rounds: Mutex<u32>,
 }
 
 #[derive(Debug)]
 struct Source {
-    way: Provider,
-    track: Mutex<Track>,
+    provider: Provider,
+    state: Mutex<MethodState>,
 }
 
 #[derive(Debug)]
@@ -137,9 +137,9 @@ enum Provider {
 }
 
 /// Time limit for one method in a round. Failing methods delay the others by this time at most.
-const ASK_MAX: Duration = Duration::from_secs(6);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 /// Longest pause between rounds: a node that has just started is found after this time at the latest.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const ROUND_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 impl DiscoveryConfig {
     /// Returns whether no method is configured.
@@ -158,8 +158,9 @@ impl Discovery {
             ways.push(Provider::Static { seeds: config.seeds.clone(), server });
         }
         ways.extend(config.aws.clone().map(|config| Provider::Aws(aws::Aws::new(config, clock))));
-        let sources = ways.into_iter().map(|way| Source { way, track: Mutex::new(Track::new()) }).collect();
-        Discovery { sources, clock, metrics, still: Mutex::new(0) }
+        let sources =
+            ways.into_iter().map(|provider| Source { provider, state: Mutex::new(MethodState::new()) }).collect();
+        Discovery { sources, clock, metrics, idle_rounds: Mutex::new(0) }
     }
 
     /// Returns whether no method is configured.
@@ -171,14 +172,15 @@ impl Discovery {
     /// in which to try them. Never fails, and ends within seconds.
     pub async fn round(&self) -> Vec<ContactPoint> {
         self.metrics.rounds.inc();
-        let before = self.last();
+        let before = self.cached();
         let now = self.clock.now();
-        join_all(self.sources.iter().filter(|source| source.track().is_due(now)).map(|source| self.ask(source))).await;
-        let found = self.last();
+        join_all(self.sources.iter().filter(|source| source.state().is_due(now)).map(|source| self.query(source)))
+            .await;
+        let found = self.cached();
         let addresses = |points: &[ContactPoint]| -> BTreeSet<String> {
             points.iter().map(|point| point.address.clone()).collect()
         };
-        let mut still = lock(&self.still);
+        let mut still = lock(&self.idle_rounds);
         *still = if addresses(&before) == addresses(&found) { still.saturating_add(1) } else { 0 };
         found
     }
@@ -186,15 +188,15 @@ impl Discovery {
     /// Returns the pause before the next round, for a caller that reached no contact point. It grows while nothing new is found,
     /// and is random, so that nodes do not send requests at the same time.
     pub fn next_pause(&self) -> Duration {
-        track::backoff(*lock(&self.still), PAUSE_MAX, chance())
+        method_state::backoff(*lock(&self.idle_rounds), ROUND_INTERVAL_MAX, jitter())
     }
 
     /// Returns the results of the last rounds without sending a request.
-    pub fn last(&self) -> Vec<ContactPoint> {
+    pub fn cached(&self) -> Vec<ContactPoint> {
         let mut seen = BTreeSet::new();
         let points = self.sources.iter().flat_map(|source| {
-            let points = source.track().points().to_vec();
-            points.into_iter().map(|address| ContactPoint { address, source: source.way.method() })
+            let points = source.state().points().to_vec();
+            points.into_iter().map(|address| ContactPoint { address, source: source.provider.method() })
         });
         points.filter(|point| seen.insert(point.address.clone())).collect()
     }
@@ -202,33 +204,33 @@ impl Discovery {
     /// Returns the methods whose last query failed, each with the reason.
     pub fn failing(&self) -> Vec<(Method, String)> {
         let failure = |source: &Source| {
-            let why = source.track().failure()?.to_owned();
-            Some((source.way.method(), why))
+            let why = source.state().failure()?.to_owned();
+            Some((source.provider.method(), why))
         };
         self.sources.iter().filter_map(failure).collect()
     }
 
-    async fn ask(&self, source: &Source) {
-        let method = source.way.method();
-        let outcome = match tokio::time::timeout(ASK_MAX, source.way.ask()).await {
+    async fn query(&self, source: &Source) {
+        let method = source.provider.method();
+        let outcome = match tokio::time::timeout(QUERY_TIMEOUT, source.provider.query()).await {
             Ok(outcome) => outcome,
             Err(_elapsed) => {
-                let what = format!("no response within {} s", ASK_MAX.as_secs());
+                let what = format!("no response within {} s", QUERY_TIMEOUT.as_secs());
                 Err(Failure { why: what.clone(), what })
             }
         };
         let label = [("method", method.name())];
         let now = self.clock.now();
-        let mut track = source.track();
+        let mut track = source.state();
         match outcome {
-            Ok(answer) => {
-                let (is_new, wrong) = track.answered(answer, now, chance());
-                tell_answer(method, is_new, &wrong, track.points());
+            Ok(response) => {
+                let (is_new, wrong) = track.record_result(response, now, jitter());
+                log_result(method, is_new, &wrong, track.points());
             }
             Err(failure) => {
                 self.metrics.failures.get_or_create(&label).inc();
                 let why = failure.why.clone();
-                tell_failure(method, track.failed(failure, now, chance()), &why, track.points().len());
+                log_failure(method, track.record_failure(failure, now, jitter()), &why, track.points().len());
             }
         }
         let points = to_u64(track.points().len());
@@ -237,8 +239,8 @@ impl Discovery {
 }
 
 impl Source {
-    fn track(&self) -> MutexGuard<'_, Track> {
-        lock(&self.track)
+    fn state(&self) -> MutexGuard<'_, MethodState> {
+        lock(&self.state)
     }
 }
 
@@ -251,17 +253,17 @@ impl Provider {
         }
     }
 
-    async fn ask(&self) -> Result<Answer, Failure> {
+    async fn query(&self) -> Result<DiscoveryResult, Failure> {
         match self {
             Provider::Dns { config, server } => {
                 let resolver = resolver::resolver(*server).map_err(|e| failure(&e))?;
-                dns_srv::ask(config, &resolver).await.map_err(|e| failure(&e))
+                dns_srv::discover(config, &resolver).await.map_err(|e| failure(&e))
             }
             Provider::Static { seeds, server } => {
                 let resolver = resolver::resolver(*server).map_err(|e| failure(&e))?;
-                static_list::ask(seeds, &resolver).await.map_err(|e| failure(&e))
+                static_list::discover(seeds, &resolver).await.map_err(|e| failure(&e))
             }
-            Provider::Aws(aws) => aws.ask().await.map_err(|e| failure(&e)),
+            Provider::Aws(aws) => aws.discover().await.map_err(|e| failure(&e)),
         }
     }
 }
@@ -270,7 +272,7 @@ fn failure(error: &(dyn Error + 'static)) -> Failure {
     Failure { what: error.to_string(), why: chain(error) }
 }
 
-fn tell_answer(method: Method, is_new: bool, new_wrong: &[String], points: &[String]) {
+fn log_result(method: Method, is_new: bool, new_wrong: &[String], points: &[String]) {
     let method = method.name();
     for record in new_wrong {
         tracing::warn!(method, %record, "skipped an invalid record");
@@ -283,7 +285,7 @@ fn tell_answer(method: Method, is_new: bool, new_wrong: &[String], points: &[Str
     }
 }
 
-fn tell_failure(method: Method, is_new: bool, error: &str, kept: usize) {
+fn log_failure(method: Method, is_new: bool, error: &str, kept: usize) {
     let method = method.name();
     if is_new {
         tracing::warn!(method, error, kept, "discovery failed; it is retried until it succeeds");
@@ -293,6 +295,6 @@ fn tell_failure(method: Method, is_new: bool, error: &str, kept: usize) {
 }
 
 /// Returns a random number from 0 to 1.
-fn chance() -> f64 {
+fn jitter() -> f64 {
     rand::rng().random()
 }

@@ -11,24 +11,24 @@ use std::time::Duration;
 
 /// Time limit for one query to one server. It is short, because a server that is down can only be detected by it. A server that
 /// has to query others first will have the answer ready for the next round.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of further tries after the first.
 const RETRIES: usize = 1;
 
 /// Creates a resolver that uses this server, or those of the system.
 pub(super) fn resolver(server: Option<SocketAddr>) -> Result<TokioResolver, NetError> {
     let mut builder = match server {
-        Some(server) => TokioResolver::builder_with_config(only(server), TokioRuntimeProvider::default()),
+        Some(server) => TokioResolver::builder_with_config(single_server(server), TokioRuntimeProvider::default()),
         None => TokioResolver::builder_tokio()?,
     };
     let options = builder.options_mut();
-    options.timeout = TIMEOUT;
+    options.timeout = QUERY_TIMEOUT;
     options.attempts = RETRIES;
     options.cache_size = 0;
     builder.build()
 }
 
-fn only(server: SocketAddr) -> ResolverConfig {
+fn single_server(server: SocketAddr) -> ResolverConfig {
     let with_port = |mut connection: ConnectionConfig| {
         connection.port = server.port();
         connection

@@ -1,8 +1,8 @@
 //! Finds contact points in a fixed list of `host:port`. Names are resolved each time, because the nodes may
 //! have new addresses.
 
+use super::method_state::DiscoveryResult;
 use super::resolver::addresses;
-use super::track::Answer;
 use futures_util::future::join_all;
 use hickory_resolver::TokioResolver;
 use std::net::{IpAddr, SocketAddr};
@@ -20,27 +20,27 @@ pub(super) struct SeedsError {
 }
 
 /// Returns the addresses of the seeds, in the order of the list.
-pub(super) async fn ask(seeds: &[String], resolver: &TokioResolver) -> Result<Answer, SeedsError> {
-    let mut answer = Answer { points: Vec::new(), ttl: LITERAL_TTL, wrong: Vec::new() };
+pub(super) async fn discover(seeds: &[String], resolver: &TokioResolver) -> Result<DiscoveryResult, SeedsError> {
+    let mut response = DiscoveryResult { points: Vec::new(), ttl: LITERAL_TTL, warnings: Vec::new() };
     let mut failed = None;
     for (seed, found) in seeds.iter().zip(join_all(seeds.iter().map(|seed| resolve(seed, resolver))).await) {
         match found {
             Ok(Some((points, ttl))) => {
-                answer.ttl = answer.ttl.min(ttl);
-                answer.points.extend(points);
+                response.ttl = response.ttl.min(ttl);
+                response.points.extend(points);
             }
-            Ok(None) => answer.wrong.push(format!("the seed {seed} has no address")),
+            Ok(None) => response.warnings.push(format!("the seed {seed} has no address")),
             Err(source) => {
-                answer.wrong.push(format!("the address of the seed {seed} could not be resolved"));
+                response.warnings.push(format!("the address of the seed {seed} could not be resolved"));
                 failed = Some(source);
             }
         }
     }
     match failed {
-        Some(source) if answer.points.is_empty() => {
+        Some(source) if response.points.is_empty() => {
             Err(SeedsError { seeds: seeds.join(", "), source: Box::new(source) })
         }
-        Some(_) | None => Ok(answer),
+        Some(_) | None => Ok(response),
     }
 }
 
@@ -68,8 +68,8 @@ mod tests {
         // No DNS server runs at this address.
         let nobody = resolver(Some("127.0.0.1:9".parse().unwrap())).unwrap();
         let seeds = ["10.0.0.2:8300".to_owned(), "[fd00::1]:8300".to_owned()];
-        let answer = ask(&seeds, &nobody).await.unwrap();
-        assert_eq!(answer.points, seeds);
-        assert_eq!((answer.ttl, answer.wrong.len()), (LITERAL_TTL, 0));
+        let response = discover(&seeds, &nobody).await.unwrap();
+        assert_eq!(response.points, seeds);
+        assert_eq!((response.ttl, response.warnings.len()), (LITERAL_TTL, 0));
     }
 }

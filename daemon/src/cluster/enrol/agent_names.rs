@@ -12,9 +12,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 /// The leader hears a host for at most this time after the host has stopped.
-const LATE: Duration = Duration::from_secs(4);
+const HEARTBEAT_LAG_MAX: Duration = Duration::from_secs(4);
 /// A host that was refused replaces the silent one after this time, unless both were alive at the same time. Restarts usually take less.
-const RESTART: Duration = Duration::from_secs(30);
+const REPLACE_DELAY: Duration = Duration::from_secs(30);
 /// The most refused hosts that are remembered. Then all are forgotten, and the next refusal is the first one again.
 const REFUSED_MAX: usize = 1_000;
 
@@ -52,7 +52,7 @@ struct RefusedHost {
     /// The time of the first refusal.
     first: Timestamp,
     /// Whether the other host was heard after that, so that there are two hosts with this name.
-    is_second: bool,
+    is_duplicate: bool,
 }
 
 impl AgentNames {
@@ -101,16 +101,16 @@ impl RefusedHosts {
                 if self.0.len() >= REFUSED_MAX {
                     self.0.clear();
                 }
-                self.0.insert(key, RefusedHost { first: now, is_second: false });
+                self.0.insert(key, RefusedHost { first: now, is_duplicate: false });
             }
             return !is_alive;
         };
-        if !known.is_second && now.since(known.first) >= silence.saturating_add(LATE) {
+        if !known.is_duplicate && now.since(known.first) >= silence.saturating_add(HEARTBEAT_LAG_MAX) {
             let Applicant { name, from, .. } = host;
             tracing::warn!(host = name, %from, "a second host with the name of an agent wants to join, and is refused");
-            known.is_second = true;
+            known.is_duplicate = true;
         }
-        !is_alive && !known.is_second && silence >= RESTART
+        !is_alive && !known.is_duplicate && silence >= REPLACE_DELAY
     }
 }
 
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_replaces_a_destroyed_one_but_not_one_that_lived_beside_it() {
+    fn a_host_replaces_a_dead_namesake_but_not_a_concurrent_one() {
         let at = |seconds| Timestamp::from_start(Duration::from_secs(seconds));
         let host = Applicant { name: "Web7", spki: &[7; 32], from: IpAddr::from([10, 0, 0, 7]) };
         // The second in which the first host was heard last, the present one, and whether the second host may replace it then.

@@ -4,8 +4,8 @@
 
 use super::server::Enroller;
 use crate::cluster::audit::Refusal;
-use crate::cluster::datacenter::ToldDatacenter;
-use crate::cluster::{JoinAnswer, JoinRequest};
+use crate::cluster::datacenter::ReportedDatacenter;
+use crate::cluster::{JoinRequest, JoinResponse};
 use crate::peer::{Encryption, PeerIdentity};
 use crate::raft::{AdmitError, ReportedVersion};
 use crate::raft_types::NodeInfo;
@@ -14,40 +14,40 @@ use konsul_state::JoinRole;
 
 impl Enroller {
     /// Admits the node as a member, if this node leads.
-    pub async fn admit_certified(&self, from: &PeerIdentity, request: JoinRequest) -> JoinAnswer {
-        let answer = self.decide_certified(request).await;
+    pub async fn admit_certified(&self, from: &PeerIdentity, request: JoinRequest) -> JoinResponse {
+        let response = self.decide_certified(request).await;
         let (audit, address) = (&self.parts.audit, from.address.ip().to_canonical().to_string());
-        match &answer {
-            JoinAnswer::Granted { node_id, .. } => {
+        match &response {
+            JoinResponse::Granted { node_id, .. } => {
                 let by = if from.encryption == Encryption::Plain { "in the clear" } else { "by its certificate" };
-                audit.granted(&address, &from.name, by, *node_id);
+                audit.join_granted(&address, &from.name, by, *node_id);
             }
-            JoinAnswer::Refused { .. } => audit.refused(&address, &from.name, None, Refusal::NotAllowed),
+            JoinResponse::Refused { .. } => audit.join_refused(&address, &from.name, None, Refusal::NotAllowed),
             // The node continues with another member.
-            JoinAnswer::NotLeader { .. } | JoinAnswer::NotMember { .. } => {}
+            JoinResponse::NotLeader { .. } | JoinResponse::NotMember { .. } => {}
         }
-        answer
+        response
     }
 
-    async fn decide_certified(&self, request: JoinRequest) -> JoinAnswer {
+    async fn decide_certified(&self, request: JoinRequest) -> JoinResponse {
         let consensus = &self.parts.consensus;
-        match consensus.cluster_version().map(|version| request.understands.incompatibility(version)) {
+        match consensus.cluster_version().map(|version| request.versions.incompatibility(version)) {
             Ok(None) => {}
-            Ok(Some(why)) => return JoinAnswer::Refused { why },
-            Err(error) => return JoinAnswer::Refused { why: chain(&error) },
+            Ok(Some(why)) => return JoinResponse::Refused { why },
+            Err(error) => return JoinResponse::Refused { why: chain(&error) },
         }
-        if let Some(why) = request.datacenter.misfit(&self.parts.datacenter) {
-            return JoinAnswer::Refused { why };
+        if let Some(why) = request.datacenter.mismatch(&self.parts.datacenter) {
+            return JoinResponse::Refused { why };
         }
         let info = NodeInfo { name: request.name, rpc: request.rpc, http: request.http };
-        match consensus.membership().admit(request.wished, info, JoinRole::Voter).await {
+        match consensus.membership().admit(request.preferred_id, info, JoinRole::Voter).await {
             Ok(node_id) => {
                 let identity = consensus.identity();
                 let (cluster_id, epoch) = (identity.cluster_id, identity.epoch);
                 match consensus.cluster_version() {
                     Ok(version) => {
-                        let datacenter = ToldDatacenter(Some(self.parts.datacenter.clone()));
-                        JoinAnswer::Granted {
+                        let datacenter = ReportedDatacenter(Some(self.parts.datacenter.clone()));
+                        JoinResponse::Granted {
                             cluster_id,
                             epoch,
                             node_id,
@@ -55,13 +55,13 @@ impl Enroller {
                             datacenter,
                         }
                     }
-                    Err(error) => JoinAnswer::Refused { why: chain(&error) },
+                    Err(error) => JoinResponse::Refused { why: chain(&error) },
                 }
             }
             Err(AdmitError::NotLeader) => {
-                JoinAnswer::NotLeader { rpc: consensus.leader().map(|leader| leader.info.rpc).unwrap_or_default() }
+                JoinResponse::NotLeader { rpc: consensus.leader().map(|leader| leader.info.rpc).unwrap_or_default() }
             }
-            Err(error) => JoinAnswer::Refused { why: error.to_string() },
+            Err(error) => JoinResponse::Refused { why: error.to_string() },
         }
     }
 }

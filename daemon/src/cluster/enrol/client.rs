@@ -1,11 +1,11 @@
 //! Joins a cluster with a token: proves the token's secret, and trusts only a node that the token identifies.
 
-use super::message::{EnrolAnswer, EnrolRequest, Envelope, Granted, RefusalCode};
+use super::message::{EnrolRequest, EnrolResponse, Envelope, Granted, RefusalCode};
 use crate::cluster::ca::{self, CaError};
-use crate::cluster::datacenter::ToldDatacenter;
-use crate::cluster::identity::Signed;
-use crate::cluster::take_over::ToldFork;
-use crate::cluster::token::{Bound, Purpose, Signer, Token, prove, public_key};
+use crate::cluster::datacenter::ReportedDatacenter;
+use crate::cluster::identity::SignedChain;
+use crate::cluster::take_over::ReportedFork;
+use crate::cluster::token::{ProofBinding, Purpose, Signer, Token, prove, public_key};
 use crate::peer::{self, EnrolError};
 use crate::raft::SupportedVersions;
 use crate::tls::{CertIdentity, CertInfo, JoinTrust, Material, MemberId, verify_chain};
@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Time limit for one request. The leader writes log entries and changes the membership for it.
-const ASK: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of redirections to a leader that are followed in a row.
 const HOPS_MAX: usize = 3;
 
@@ -28,17 +28,17 @@ pub struct Applicant {
     /// URL of its HTTP API.
     pub http: String,
     /// Whether it forms a cluster if a majority of the nodes that it asks is in none and promises not to form one.
-    pub former: bool,
+    pub wants_to_form: bool,
     /// The cluster versions that its binary supports.
-    pub understands: SupportedVersions,
+    pub versions: SupportedVersions,
     /// The name of the datacenter in its configuration.
-    pub datacenter: ToldDatacenter,
+    pub datacenter: ReportedDatacenter,
     /// Its key, which is the same in every attempt, so that a token that was used with it can be used with it again.
     pub key: KeyPair,
 }
 
 /// The verified response of a node.
-pub enum Answer {
+pub enum JoinOutcome {
     /// This node is a member.
     Admitted(Box<Admitted>),
     /// The cluster knows this host, and serves its agent.
@@ -46,7 +46,7 @@ pub enum Answer {
         cluster_id: [u8; 16],
         /// Addresses of the members, `host:port`.
         contacts: Vec<String>,
-        datacenter: ToldDatacenter,
+        datacenter: ReportedDatacenter,
     },
     /// The node is in no cluster itself. `promised`: it lets the applicant form one.
     NotMember { promised: bool },
@@ -63,23 +63,23 @@ pub struct Admitted {
     pub node_id: u64,
     /// The certificate and key, which must be stored and used from now on.
     pub material: Material,
-    pub datacenter: ToldDatacenter,
-    pub fork: ToldFork,
+    pub datacenter: ReportedDatacenter,
+    pub fork: ReportedFork,
 }
 
 /// The reason why there is no valid response.
 #[derive(Debug, thiserror::Error)]
-pub enum AskError {
+pub enum JoinCallError {
     #[error("make a certificate signing request")]
     Request(#[source] CaError),
     #[error("ask {address} for admission")]
-    Ask { address: String, source: EnrolError },
+    Call { address: String, source: EnrolError },
     #[error("the response from {address} is malformed")]
     Malformed { address: SocketAddr, source: DecodeError },
     #[error("{address} does not know the token of this node, so its response is ignored")]
     NotProven { address: SocketAddr },
     #[error("{address} did not grant the request, but returned {what}")]
-    Granted { address: SocketAddr, what: &'static str },
+    BadGrant { address: SocketAddr, what: &'static str },
     #[error(
         "the certificate from {address} was not issued by the CA in the token; is the clock of this host \
          correct?"
@@ -88,74 +88,81 @@ pub enum AskError {
 }
 
 impl Applicant {
-    fn request(&self, token: &Token) -> Result<EnrolRequest, AskError> {
-        let csr = ca::request_with(&self.key).map_err(AskError::Request)?;
+    fn request(&self, token: &Token) -> Result<EnrolRequest, JoinCallError> {
+        let csr = ca::csr_for(&self.key).map_err(JoinCallError::Request)?;
         let (name, rpc, http) = (self.name.clone(), self.rpc.clone(), self.http.clone());
-        let (former, understands) = (self.former, self.understands);
+        let (wants_to_form, versions) = (self.wants_to_form, self.versions);
         let datacenter = self.datacenter.clone();
-        Ok(EnrolRequest { token: token.id().bytes(), name, rpc, http, former, csr, understands, datacenter })
+        Ok(EnrolRequest { token: token.id().bytes(), name, rpc, http, wants_to_form, csr, versions, datacenter })
     }
 }
 
 /// Sends a request to join to the node at `address`, and then to the leader that it names.
-pub async fn join(token: &Token, address: &str, me: &Applicant) -> Result<Answer, AskError> {
+pub async fn join(token: &Token, address: &str, me: &Applicant) -> Result<JoinOutcome, JoinCallError> {
     let mut address = address.to_owned();
     for _ in 1..HOPS_MAX {
-        match ask(token, &address, me).await? {
-            Answer::NotLeader { rpc: Some(rpc) } if rpc != address => address = rpc,
-            answer => return Ok(answer),
+        match request_join(token, &address, me).await? {
+            JoinOutcome::NotLeader { rpc: Some(rpc) } if rpc != address => address = rpc,
+            response => return Ok(response),
         }
     }
-    ask(token, &address, me).await
+    request_join(token, &address, me).await
 }
 
 /// Sends a request to join to the node at `address`.
-pub async fn ask(token: &Token, address: &str, me: &Applicant) -> Result<Answer, AskError> {
+pub async fn request_join(token: &Token, address: &str, me: &Applicant) -> Result<JoinOutcome, JoinCallError> {
     let body = me.request(token)?.encode();
     let trust = match token.purpose() {
         Purpose::Join { pin } | Purpose::Agent { pin } => JoinTrust::Pinned(pin),
         Purpose::Bootstrap { .. } => JoinTrust::BootstrapSecret,
     };
     let request = |exporter: &[u8; 32]| {
-        let proof = prove(token, Signer::Asker, Bound { exporter, request: &body });
+        let proof = prove(token, Signer::Requester, ProofBinding { exporter, request: &body });
         Envelope { body: &body, proof: Some(proof) }.encode()
     };
-    let enrolled = peer::enrol(address, &trust, request, ASK).await;
-    let enrolled = enrolled.map_err(|source| AskError::Ask { address: address.to_owned(), source })?;
+    let enrolled = peer::enrol(address, &trust, request, JOIN_TIMEOUT).await;
+    let enrolled = enrolled.map_err(|source| JoinCallError::Call { address: address.to_owned(), source })?;
     let address = enrolled.address;
-    let malformed = |source| AskError::Malformed { address, source };
+    let malformed = |source| JoinCallError::Malformed { address, source };
     let envelope = Envelope::decode(&enrolled.payload).map_err(malformed)?;
-    let answer = EnrolAnswer::decode(envelope.body).map_err(malformed)?;
+    let response = EnrolResponse::decode(envelope.body).map_err(malformed)?;
     let proven = match trust {
         JoinTrust::Pinned(_) => true,
-        JoinTrust::BootstrapSecret => envelope.is_proven(&public_key(token), Signer::Answerer, &enrolled.exporter),
+        JoinTrust::BootstrapSecret => envelope.is_proven(&public_key(token), Signer::Responder, &enrolled.exporter),
     };
-    match answer {
+    match response {
         // A redirection is only a hint: the next node has to prove itself as well. A refusal grants nothing.
-        EnrolAnswer::NotLeader { rpc } => Ok(Answer::NotLeader { rpc: Some(rpc).filter(|rpc| !rpc.is_empty()) }),
-        EnrolAnswer::Refused { code, why } => Ok(Answer::Refused { code, why }),
-        EnrolAnswer::Granted(_) | EnrolAnswer::NotMember { .. } if !proven => Err(AskError::NotProven { address }),
-        EnrolAnswer::NotMember { promised } => Ok(Answer::NotMember { promised }),
-        EnrolAnswer::Granted(granted) if granted.role == JoinRole::Agent => {
-            let Granted { cluster_id, contacts, datacenter, .. } = granted;
-            Ok(Answer::AgentAdmitted { cluster_id, contacts, datacenter })
+        EnrolResponse::NotLeader { rpc } => Ok(JoinOutcome::NotLeader { rpc: Some(rpc).filter(|rpc| !rpc.is_empty()) }),
+        EnrolResponse::Refused { code, why } => Ok(JoinOutcome::Refused { code, why }),
+        EnrolResponse::Granted(_) | EnrolResponse::NotMember { .. } if !proven => {
+            Err(JoinCallError::NotProven { address })
         }
-        EnrolAnswer::Granted(granted) => check(granted, &trust, me, address),
+        EnrolResponse::NotMember { promised } => Ok(JoinOutcome::NotMember { promised }),
+        EnrolResponse::Granted(granted) if granted.role == JoinRole::Agent => {
+            let Granted { cluster_id, contacts, datacenter, .. } = granted;
+            Ok(JoinOutcome::AgentAdmitted { cluster_id, contacts, datacenter })
+        }
+        EnrolResponse::Granted(granted) => verify_grant(granted, &trust, me, address),
     }
 }
 
 /// Checks the granted membership and certificate against the request and the token.
-fn check(granted: Granted, trust: &JoinTrust, me: &Applicant, address: SocketAddr) -> Result<Answer, AskError> {
+fn verify_grant(
+    granted: Granted,
+    trust: &JoinTrust,
+    me: &Applicant,
+    address: SocketAddr,
+) -> Result<JoinOutcome, JoinCallError> {
     let Granted {
         cluster_id,
         epoch,
         node_id,
-        signed: Signed { chain, roots, bridges: cross_signed },
+        signed: SignedChain { chain, roots, bridges: cross_signed },
         datacenter,
         fork,
         ..
     } = granted;
-    let other = |what| AskError::Granted { address, what };
+    let other = |what| JoinCallError::BadGrant { address, what };
     let leaf = chain.first().ok_or_else(|| other("no certificate"))?;
     let facts = CertInfo::of(leaf).map_err(|_| other("something that is not a certificate"))?;
     if facts.spki_sha256 != ca::spki_sha256(&me.key) {
@@ -167,13 +174,13 @@ fn check(granted: Granted, trust: &JoinTrust, me: &Applicant, address: SocketAdd
     }
     let anchors: Vec<CertificateDer<'static>> = match trust {
         JoinTrust::Pinned(pin) => {
-            let pinned = |authority: &&CertificateDer<'_>| CertInfo::of(authority).is_ok_and(|f| f.spki_sha256 == *pin);
+            let pinned = |ca: &&CertificateDer<'_>| CertInfo::of(ca).is_ok_and(|f| f.spki_sha256 == *pin);
             roots.iter().chain(&cross_signed).filter(pinned).cloned().collect()
         }
         JoinTrust::BootstrapSecret => roots.clone(),
     };
-    verify_chain(leaf, &cross_signed, &anchors).map_err(|source| AskError::Chain { address, source })?;
+    verify_chain(leaf, &cross_signed, &anchors).map_err(|source| JoinCallError::Chain { address, source })?;
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(me.key.serialize_der().into());
     let material = Material { chain, key, roots, cross_signed };
-    Ok(Answer::Admitted(Box::new(Admitted { cluster_id, epoch, node_id, material, datacenter, fork })))
+    Ok(JoinOutcome::Admitted(Box::new(Admitted { cluster_id, epoch, node_id, material, datacenter, fork })))
 }

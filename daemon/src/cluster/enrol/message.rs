@@ -8,10 +8,10 @@
 //! on another connection. A request always has a proof. A response has one if the client could not verify the
 //! server's certificate.
 
-use crate::cluster::datacenter::ToldDatacenter;
-use crate::cluster::identity::Signed;
-use crate::cluster::take_over::ToldFork;
-use crate::cluster::token::{Bound, PROOF_BYTES, Signer, verify_proof};
+use crate::cluster::datacenter::ReportedDatacenter;
+use crate::cluster::identity::SignedChain;
+use crate::cluster::take_over::ReportedFork;
+use crate::cluster::token::{PROOF_BYTES, ProofBinding, Signer, verify_proof};
 use crate::raft::{ReportedVersion, SupportedVersions};
 use konsul_state::{
     Decode, DecodeError, Encode, JoinRole, Reader, Writer, decode_versioned, encode_versioned, encoded, fields,
@@ -40,7 +40,7 @@ impl<'a> Envelope<'a> {
 
     /// Returns whether the owner of this public key sent the body on the connection with this exporter.
     pub fn is_proven(&self, key: &[u8; 32], signer: Signer, exporter: &[u8; 32]) -> bool {
-        let bound = Bound { exporter, request: self.body };
+        let bound = ProofBinding { exporter, request: self.body };
         self.proof.is_some_and(|proof| verify_proof(key, signer, bound, &proof).is_ok())
     }
 }
@@ -56,16 +56,16 @@ pub struct EnrolRequest {
     /// URL of its HTTP API.
     pub http: String,
     /// Whether it forms the cluster if a majority of the nodes that it asks is in none and promises not to form one.
-    pub former: bool,
+    pub wants_to_form: bool,
     /// The certificate signing request (DER).
     pub csr: Vec<u8>,
     /// The cluster versions that its binary supports.
-    pub understands: SupportedVersions,
+    pub versions: SupportedVersions,
     /// The name of the datacenter in its configuration.
-    pub datacenter: ToldDatacenter,
+    pub datacenter: ReportedDatacenter,
 }
 
-fields!(EnrolRequest { token, name, rpc, http, former, csr, understands, datacenter });
+fields!(EnrolRequest { token, name, rpc, http, wants_to_form, csr, versions, datacenter });
 
 impl EnrolRequest {
     pub fn encode(&self) -> Vec<u8> {
@@ -87,18 +87,18 @@ pub struct Granted {
     /// The role of the node once it has caught up.
     pub role: JoinRole,
     /// Its certificate. The bridges may begin at an older CA, which the token pins.
-    pub signed: Signed,
+    pub signed: SignedChain,
     /// Addresses of the members, `host:port`.
     pub contacts: Vec<String>,
     pub cluster_version: ReportedVersion,
-    pub datacenter: ToldDatacenter,
+    pub datacenter: ReportedDatacenter,
     /// Sent only after a datacenter.
-    pub fork: ToldFork,
+    pub fork: ReportedFork,
 }
 
 /// The response to an [`EnrolRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EnrolAnswer {
+pub enum EnrolResponse {
     /// The node is a member, or the host is served by the cluster.
     Granted(Granted),
     /// The node is in no cluster itself. `promised`: it lets the client form one.
@@ -125,9 +125,9 @@ pub enum RefusalCode {
     /// There were too many attempts from this address.
     TooMany,
     /// The cluster has no CA of its own, because it uses external certificates.
-    NoAuthority,
+    NoCa,
     /// The node cannot be admitted at the moment. It may try again.
-    NotNow,
+    TryLater,
     /// The binary of the node is too old for commands that the log may contain, or too new.
     Version,
     /// The leader cannot connect to the address of the node.
@@ -147,8 +147,8 @@ impl RefusalCode {
             RefusalCode::Name => 4,
             RefusalCode::Csr => 5,
             RefusalCode::TooMany => 6,
-            RefusalCode::NoAuthority => 7,
-            RefusalCode::NotNow => 8,
+            RefusalCode::NoCa => 7,
+            RefusalCode::TryLater => 8,
             RefusalCode::Version => 9,
             RefusalCode::Port => 10,
             RefusalCode::Datacenter => 11,
@@ -164,8 +164,8 @@ impl RefusalCode {
             4 => RefusalCode::Name,
             5 => RefusalCode::Csr,
             6 => RefusalCode::TooMany,
-            7 => RefusalCode::NoAuthority,
-            8 => RefusalCode::NotNow,
+            7 => RefusalCode::NoCa,
+            8 => RefusalCode::TryLater,
             9 => RefusalCode::Version,
             10 => RefusalCode::Port,
             11 => RefusalCode::Datacenter,
@@ -186,20 +186,20 @@ impl Decode<'_> for RefusalCode {
     }
 }
 
-variants!(EnrolAnswer {
+variants!(EnrolResponse {
     1 => Granted(granted),
     2 => NotMember { promised },
     3 => NotLeader { rpc },
     4 => Refused { code, why },
 });
 
-impl EnrolAnswer {
+impl EnrolResponse {
     pub fn encode(&self) -> Vec<u8> {
         encoded(self)
     }
 
-    pub fn decode(body: &[u8]) -> Result<EnrolAnswer, DecodeError> {
-        EnrolAnswer::get(&mut Reader::new(body), "enrolment response")
+    pub fn decode(body: &[u8]) -> Result<EnrolResponse, DecodeError> {
+        EnrolResponse::get(&mut Reader::new(body), "enrolment response")
     }
 }
 
@@ -214,59 +214,65 @@ mod tests {
 
     fn request() -> EnrolRequest {
         let (name, rpc, http) = ("n4".to_owned(), "h:1".to_owned(), "http://h:2".to_owned());
-        let understands = SupportedVersions { oldest: 1, newest: 2 };
-        let datacenter = ToldDatacenter(None);
-        EnrolRequest { token: *b"abcdefgh", name, rpc, http, former: true, csr: vec![1, 2, 3], understands, datacenter }
+        let versions = SupportedVersions { oldest: 1, newest: 2 };
+        let datacenter = ReportedDatacenter(None);
+        EnrolRequest {
+            token: *b"abcdefgh",
+            name,
+            rpc,
+            http,
+            wants_to_form: true,
+            csr: vec![1, 2, 3],
+            versions,
+            datacenter,
+        }
     }
 
-    fn answers() -> Vec<EnrolAnswer> {
+    fn responses() -> Vec<EnrolResponse> {
         let certificate = |byte| CertificateDer::from(vec![byte; 2]);
         let granted = Granted {
             cluster_id: [7; 16],
             epoch: 3,
             node_id: 9,
             role: JoinRole::Learner,
-            signed: Signed {
+            signed: SignedChain {
                 chain: vec![certificate(1)],
                 roots: vec![certificate(2), certificate(3)],
                 bridges: vec![certificate(4)],
             },
             contacts: vec!["h:1".to_owned()],
             cluster_version: ReportedVersion(3),
-            datacenter: ToldDatacenter(None),
-            fork: ToldFork(None),
+            datacenter: ReportedDatacenter(None),
+            fork: ReportedFork(None),
         };
         let codes =
-            (1..=12).map(|byte| EnrolAnswer::Refused { code: RefusalCode::from_byte(byte), why: "no".to_owned() });
+            (1..=12).map(|byte| EnrolResponse::Refused { code: RefusalCode::from_byte(byte), why: "no".to_owned() });
         let others = [
-            EnrolAnswer::Granted(granted),
-            EnrolAnswer::NotMember { promised: true },
-            EnrolAnswer::NotLeader { rpc: String::new() },
-            EnrolAnswer::NotLeader { rpc: "h:1".to_owned() },
+            EnrolResponse::Granted(granted),
+            EnrolResponse::NotMember { promised: true },
+            EnrolResponse::NotLeader { rpc: String::new() },
+            EnrolResponse::NotLeader { rpc: "h:1".to_owned() },
         ];
         others.into_iter().chain(codes).collect()
     }
 
     #[test]
-    fn messages_survive_the_wire() {
+    fn messages_round_trip() {
         let body = request().encode();
         for proof in [None, Some([5; PROOF_BYTES])] {
             let envelope = Envelope { body: &body, proof };
             assert_eq!(Envelope::decode(&envelope.encode()), Ok(envelope));
         }
         assert_eq!(EnrolRequest::decode(&body), Ok(request()));
-        for answer in answers() {
-            assert_eq!(EnrolAnswer::decode(&answer.encode()), Ok(answer));
+        for response in responses() {
+            assert_eq!(EnrolResponse::decode(&response.encode()), Ok(response));
         }
     }
 
     #[test]
     fn the_bytes_of_version_1_do_not_change() {
         let body = b"abcdefgh\x02n4\x03h:1\x0ahttp://h:2\x01\x03\x01\x02\x03";
-        assert_eq!(
-            EnrolRequest::decode(body),
-            Ok(EnrolRequest { understands: SupportedVersions::LEGACY, ..request() })
-        );
+        assert_eq!(EnrolRequest::decode(body), Ok(EnrolRequest { versions: SupportedVersions::LEGACY, ..request() }));
         // Later fields follow these bytes.
         assert_eq!(request().encode(), [body.as_slice(), &[1, 2]].concat());
         let length = u8::try_from(body.len()).unwrap();
@@ -274,44 +280,44 @@ mod tests {
         assert_eq!(Envelope { body, proof: Some([5; PROOF_BYTES]) }.encode(), envelope);
         let granted =
             [&[1], [7; 16].as_slice(), &[3, 9, 2, 1, 2, 1, 1, 2, 2, 2, 2, 2, 3, 3, 1, 2, 4, 4, 1, 3], b"h:1"].concat();
-        assert_eq!(answers()[0].encode(), [granted.as_slice(), &[3]].concat());
-        let EnrolAnswer::Granted(told) = EnrolAnswer::decode(&granted).unwrap() else { panic!("not granted") };
+        assert_eq!(responses()[0].encode(), [granted.as_slice(), &[3]].concat());
+        let EnrolResponse::Granted(reported) = EnrolResponse::decode(&granted).unwrap() else { panic!("not granted") };
         assert_eq!(
-            told.cluster_version,
+            reported.cluster_version,
             ReportedVersion(konsul_state::VERSION_MIN),
             "an older program does not send it"
         );
-        assert_eq!(answers()[1].encode(), [2, 1]);
-        assert_eq!(answers()[3].encode(), b"\x03\x03h:1");
-        assert_eq!(answers()[4].encode(), b"\x04\x01\x02no");
+        assert_eq!(responses()[1].encode(), [2, 1]);
+        assert_eq!(responses()[3].encode(), b"\x03\x03h:1");
+        assert_eq!(responses()[4].encode(), b"\x04\x01\x02no");
     }
 
     #[test]
     fn the_datacenter_follows_the_bytes_that_older_versions_read() {
-        let datacenter = ToldDatacenter(Some("eu1".to_owned()));
+        let datacenter = ReportedDatacenter(Some("eu1".to_owned()));
         let named = EnrolRequest { datacenter: datacenter.clone(), ..request() };
         assert_eq!(named.encode(), [request().encode().as_slice(), b"\x03eu1"].concat());
         assert_eq!(EnrolRequest::decode(&named.encode()), Ok(named));
-        let EnrolAnswer::Granted(granted) = answers().remove(0) else { panic!("not granted") };
-        let named = EnrolAnswer::Granted(Granted { datacenter, ..granted });
-        assert_eq!(named.encode(), [answers()[0].encode().as_slice(), b"\x03eu1"].concat());
-        assert_eq!(EnrolAnswer::decode(&named.encode()), Ok(named));
+        let EnrolResponse::Granted(granted) = responses().remove(0) else { panic!("not granted") };
+        let named = EnrolResponse::Granted(Granted { datacenter, ..granted });
+        assert_eq!(named.encode(), [responses()[0].encode().as_slice(), b"\x03eu1"].concat());
+        assert_eq!(EnrolResponse::decode(&named.encode()), Ok(named));
     }
 
     #[test]
     fn the_fork_follows_the_datacenter() {
-        let EnrolAnswer::Granted(granted) = answers().remove(0) else { panic!("not granted") };
-        let fork = ToldFork(Some(Fork { epoch: 2, term: 4, index: 9 }));
-        let told =
-            EnrolAnswer::Granted(Granted { datacenter: ToldDatacenter(Some("eu1".to_owned())), fork, ..granted });
-        assert_eq!(told.encode(), [answers()[0].encode().as_slice(), b"\x03eu1\x02\x04\x09"].concat());
-        assert_eq!(EnrolAnswer::decode(&told.encode()), Ok(told));
+        let EnrolResponse::Granted(granted) = responses().remove(0) else { panic!("not granted") };
+        let fork = ReportedFork(Some(Fork { epoch: 2, term: 4, index: 9 }));
+        let reported =
+            EnrolResponse::Granted(Granted { datacenter: ReportedDatacenter(Some("eu1".to_owned())), fork, ..granted });
+        assert_eq!(reported.encode(), [responses()[0].encode().as_slice(), b"\x03eu1\x02\x04\x09"].concat());
+        assert_eq!(EnrolResponse::decode(&reported.encode()), Ok(reported));
     }
 
     proptest! {
         #[test]
         fn random_bytes_are_an_error_never_a_panic(bytes: Vec<u8>) {
-            let _ = (Envelope::decode(&bytes), EnrolRequest::decode(&bytes), EnrolAnswer::decode(&bytes));
+            let _ = (Envelope::decode(&bytes), EnrolRequest::decode(&bytes), EnrolResponse::decode(&bytes));
         }
     }
 
@@ -322,7 +328,7 @@ mod tests {
         crate::mangled::survive(&[body, envelope], |bytes| {
             let _ = (Envelope::decode(bytes), EnrolRequest::decode(bytes));
         });
-        let samples: Vec<Vec<u8>> = answers().iter().map(EnrolAnswer::encode).collect();
-        crate::mangled::survive(&samples, |bytes| drop(EnrolAnswer::decode(bytes)));
+        let samples: Vec<Vec<u8>> = responses().iter().map(EnrolResponse::encode).collect();
+        crate::mangled::survive(&samples, |bytes| drop(EnrolResponse::decode(bytes)));
     }
 }

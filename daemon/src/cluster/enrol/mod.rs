@@ -6,6 +6,6 @@ mod client;
 mod message;
 mod server;
 
-pub use client::{Admitted, Answer, Applicant, AskError, ask, join};
-pub use message::{EnrolAnswer, EnrolRequest, Envelope, Granted, RefusalCode};
-pub use server::{Enroller, EnrollerParts, answer_as_newcomer};
+pub use client::{Admitted, Applicant, JoinCallError, JoinOutcome, join, request_join};
+pub use message::{EnrolRequest, EnrolResponse, Envelope, Granted, RefusalCode};
+pub use server::{Enroller, EnrollerParts, respond_as_newcomer};

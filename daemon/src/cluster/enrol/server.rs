@@ -5,17 +5,17 @@
 //! refusal contains the reason.
 
 use super::agent_names::{self, AgentNames, Decision};
-use super::message::{EnrolAnswer, EnrolRequest, Envelope, Granted, RefusalCode};
+use super::message::{EnrolRequest, EnrolResponse, Envelope, Granted, RefusalCode};
 use crate::clock::Clock;
 use crate::clock::rate::{RateConfig, RateLimit};
 use crate::cluster::FoundingPromise;
 use crate::cluster::audit::{Audit, Refusal, by_token, origin};
 use crate::cluster::ca::ProvenKey;
-use crate::cluster::datacenter::ToldDatacenter;
-use crate::cluster::identity::{Authority, AuthorityError, Signed};
+use crate::cluster::datacenter::ReportedDatacenter;
+use crate::cluster::identity::{ClusterCa, ClusterCaError, SignedChain};
 use crate::cluster::liveness::AgentLiveness;
-use crate::cluster::take_over::ToldFork;
-use crate::cluster::token::{Bound, Purpose, Signer, Token, TokenId, prove, public_key};
+use crate::cluster::take_over::ReportedFork;
+use crate::cluster::token::{ProofBinding, Purpose, Signer, Token, TokenId, prove, public_key};
 use crate::raft::{AdmitError, Consensus, Consistency, MemberStatus, ReportedVersion};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
@@ -28,15 +28,15 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// A member that answered within this time is considered alive, and no other node may take its name.
-const ALIVE: Duration = Duration::from_secs(2);
+const LIVENESS_WINDOW: Duration = Duration::from_secs(2);
 /// Time limit for a connection to a new node. The first packet may be lost.
-const CONNECT_MAX: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Components that a member needs to admit nodes.
 pub struct EnrollerParts {
     pub consensus: Consensus,
     /// The certificate authority; `None`: this cluster uses external certificates.
-    pub authority: Option<Authority>,
+    pub ca: Option<ClusterCa>,
     pub audit: Audit,
     pub clock: Clock,
     /// Rate limit for each address.
@@ -82,8 +82,8 @@ fn denied(code: RefusalCode, audited: Refusal, why: impl Into<String>) -> Denied
     Denied { code, why: why.into(), audited }
 }
 
-fn not_now(why: impl Into<String>) -> Denied {
-    denied(RefusalCode::NotNow, Refusal::NotAllowed, why)
+fn try_later(why: impl Into<String>) -> Denied {
+    denied(RefusalCode::TryLater, Refusal::NotAllowed, why)
 }
 
 /// Returns the refusal for an unknown token, which is the same as that for an invalid proof.
@@ -103,30 +103,30 @@ impl Enroller {
     pub fn may_try(&self, from: IpAddr) -> bool {
         let may = self.rate.check(from).is_ok();
         if !may {
-            self.parts.audit.refused(&from.to_string(), "", None, Refusal::TooMany);
+            self.parts.audit.join_refused(&from.to_string(), "", None, Refusal::TooMany);
         }
         may
     }
 
     /// Records that a client was refused at the peer port before it could send a request.
-    pub fn turned_away(&self, from: SocketAddr, why: &str) {
-        self.parts.audit.turned_away(&from.ip().to_string(), why);
+    pub fn record_rejection(&self, from: SocketAddr, why: &str) {
+        self.parts.audit.peer_rejected(&from.ip().to_string(), why);
     }
 
     /// Answers a request that arrived on a connection with this exporter.
-    pub async fn answer(&self, from: SocketAddr, exporter: &[u8; 32], request: &[u8]) -> Bytes {
-        let (answer, token) = match read(request) {
+    pub async fn respond(&self, from: SocketAddr, exporter: &[u8; 32], request: &[u8]) -> Bytes {
+        let (response, token) = match read(request) {
             Ok((envelope, request)) => {
                 let token = token_id(&request);
                 (self.decide(from, exporter, &envelope, &request).await, token)
             }
             Err(why) => {
-                self.parts.audit.refused(&from.ip().to_string(), "", None, Refusal::Malformed);
-                (EnrolAnswer::Refused { code: RefusalCode::Malformed, why }, None)
+                self.parts.audit.join_refused(&from.ip().to_string(), "", None, Refusal::Malformed);
+                (EnrolResponse::Refused { code: RefusalCode::Malformed, why }, None)
             }
         };
         let own = self.parts.token.as_ref().filter(|own| Some(own.id()) == token);
-        Bytes::from(sealed(&answer, own, exporter))
+        Bytes::from(encode_response(&response, own, exporter))
     }
 
     async fn decide(
@@ -135,21 +135,21 @@ impl Enroller {
         exporter: &[u8; 32],
         envelope: &Envelope<'_>,
         request: &EnrolRequest,
-    ) -> EnrolAnswer {
+    ) -> EnrolResponse {
         let token = token_id(request);
         match self.grant(from, exporter, envelope, request).await {
             Ok(granted) => {
                 let by = by_token(token);
-                self.parts.audit.granted(&from.ip().to_string(), &request.name, &by, granted.node_id);
-                EnrolAnswer::Granted(granted)
+                self.parts.audit.join_granted(&from.ip().to_string(), &request.name, &by, granted.node_id);
+                EnrolResponse::Granted(granted)
             }
             Err(NotGranted::NotLeader) => {
                 let leader = self.parts.consensus.leader();
-                EnrolAnswer::NotLeader { rpc: leader.map(|leader| leader.info.rpc).unwrap_or_default() }
+                EnrolResponse::NotLeader { rpc: leader.map(|leader| leader.info.rpc).unwrap_or_default() }
             }
             Err(NotGranted::Denied(Denied { code, why, audited })) => {
-                self.parts.audit.refused(&from.ip().to_string(), &request.name, token, audited);
-                EnrolAnswer::Refused { code, why }
+                self.parts.audit.join_refused(&from.ip().to_string(), &request.name, token, audited);
+                EnrolResponse::Refused { code, why }
             }
         }
     }
@@ -165,10 +165,10 @@ impl Enroller {
         if !consensus.contact().is_leader {
             return Err(NotGranted::NotLeader);
         }
-        let Some(authority) = &self.parts.authority else {
+        let Some(ca) = &self.parts.ca else {
             let why = "this cluster has no certificate authority of its own: configure a certificate from the \
                        CA of its nodes (tls.cert_file), and join with that";
-            return Err(denied(RefusalCode::NoAuthority, Refusal::NotAllowed, why).into());
+            return Err(denied(RefusalCode::NoCa, Refusal::NotAllowed, why).into());
         };
         let token = self.verify(exporter, envelope, request).await?;
         let key = ProvenKey::of_csr(&request.csr);
@@ -177,14 +177,14 @@ impl Enroller {
         let has_joined = token.uses.iter().any(|used| used.spki == spki);
         // A host with an old token tries again and again, which must not fill the log. The state machine knows which agents have joined.
         let now_ms = self.parts.clock.wall().as_millis();
-        token.check(now_ms, has_joined || token.role == JoinRole::Agent).map_err(spent)?;
+        token.check(now_ms, has_joined || token.role == JoinRole::Agent).map_err(spent_token)?;
         self.check_name(request)?;
         if token.role == JoinRole::Agent {
             return self.admit_agent(from, request, spki).await;
         }
         self.check_member(&request.name)?;
-        self.check_program(request)?;
-        if let Some(why) = request.datacenter.misfit(&self.parts.datacenter) {
+        self.check_versions(request)?;
+        if let Some(why) = request.datacenter.mismatch(&self.parts.datacenter) {
             return Err(denied(RefusalCode::Datacenter, Refusal::NotAllowed, why).into());
         }
         let role = self.use_token(from, request, spki).await?;
@@ -192,21 +192,21 @@ impl Enroller {
             Some(node_id) => node_id,
             None => self.admit(request, role).await?,
         };
-        let signed = authority.sign(&request.csr, node_id, &request.name);
-        let signed = signed.map_err(|error: AuthorityError| not_now(chain(&error)))?;
+        let signed = ca.sign(&request.csr, node_id, &request.name);
+        let signed = signed.map_err(|error: ClusterCaError| try_later(chain(&error)))?;
         Ok(self.granted(node_id, role, signed)?)
     }
 
     /// Returns the response for an admitted node.
-    fn granted(&self, node_id: u64, role: JoinRole, signed: Signed) -> Result<Granted, Denied> {
+    fn granted(&self, node_id: u64, role: JoinRole, signed: SignedChain) -> Result<Granted, Denied> {
         let consensus = &self.parts.consensus;
         let contacts = consensus.status().members.into_iter().map(|member| member.peer.info.rpc).collect();
         let (cluster_id, epoch) = (consensus.identity().cluster_id, self.parts.epoch);
-        let cluster_version = consensus.cluster_version().map_err(|error| not_now(chain(&error)))?;
+        let cluster_version = consensus.cluster_version().map_err(|error| try_later(chain(&error)))?;
         let cluster_version = ReportedVersion(cluster_version);
-        let datacenter = ToldDatacenter(Some(self.parts.datacenter.clone()));
-        let fork = consensus.state().view().and_then(|view| ToldFork::of(&view, epoch));
-        let fork = fork.map_err(|error| not_now(chain(&error)))?;
+        let datacenter = ReportedDatacenter(Some(self.parts.datacenter.clone()));
+        let fork = consensus.state().view().and_then(|view| ReportedFork::of(&view, epoch));
+        let fork = fork.map_err(|error| try_later(chain(&error)))?;
         Ok(Granted { cluster_id, epoch, node_id, role, signed, contacts, cluster_version, datacenter, fork })
     }
 
@@ -219,11 +219,11 @@ impl Enroller {
     ) -> Result<JoinToken, NotGranted> {
         let consensus = &self.parts.consensus;
         // This node first applies what earlier leaders wrote, so that no existing token is reported as unknown.
-        let permit = consensus.permit(Consistency::Leader).await.map_err(|error| not_now(chain(&error)))?;
-        let view = consensus.view(&permit).map_err(|error| not_now(chain(&error)))?;
-        let token = view.join_token(&request.token).map_err(|error| not_now(chain(&error)))?;
+        let permit = consensus.permit(Consistency::Leader).await.map_err(|error| try_later(chain(&error)))?;
+        let view = consensus.view(&permit).map_err(|error| try_later(chain(&error)))?;
+        let token = view.join_token(&request.token).map_err(|error| try_later(chain(&error)))?;
         let Some(token) = token else { return Err(no_token(Refusal::Token(JoinTokenRefusal::Unknown)).into()) };
-        if !envelope.is_proven(&token.key, Signer::Asker, exporter) {
+        if !envelope.is_proven(&token.key, Signer::Requester, exporter) {
             return Err(no_token(Refusal::BadProof).into());
         }
         Ok(token)
@@ -241,7 +241,9 @@ impl Enroller {
     /// Checks whether a new member may have this name. It may replace a member that is silent.
     fn check_member(&self, name: &str) -> Result<(), Denied> {
         let refused = |why: String| Err(denied(RefusalCode::Name, Refusal::NotAllowed, why));
-        let alive = |member: &MemberStatus| member.is_leader || member.last_contact.is_some_and(|since| since < ALIVE);
+        let alive = |member: &MemberStatus| {
+            member.is_leader || member.last_contact.is_some_and(|since| since < LIVENESS_WINDOW)
+        };
         let members = self.parts.consensus.status().members;
         if members.iter().any(|member| member.peer.info.name == *name && alive(member)) {
             return refused(format!(
@@ -250,7 +252,7 @@ impl Enroller {
             ));
         }
         let agent = self.parts.consensus.state().view().and_then(|view| Ok(view.agent_host(name)?.is_some()));
-        if agent.map_err(|error| not_now(chain(&error)))? {
+        if agent.map_err(|error| try_later(chain(&error)))? {
             return refused(format!(
                 "an agent is named {name:?}; give the node another name, or, if it is the same host, remove \
                  the agent with `konsulctl cluster remove {name}`"
@@ -268,22 +270,22 @@ impl Enroller {
     ) -> Result<Granted, NotGranted> {
         let (consensus, name) = (&self.parts.consensus, request.name.as_str());
         let host = agent_names::Applicant { name, spki: &spki, from: from.ip() };
-        let decision = self.agent_names.decide(consensus, host).map_err(|error| not_now(chain(&error)))?;
+        let decision = self.agent_names.decide(consensus, host).map_err(|error| try_later(chain(&error)))?;
         if let Decision::Refused(why) = decision {
             return Err(denied(RefusalCode::Name, Refusal::NotAllowed, why).into());
         }
         let role = self.use_token(from, request, spki).await?;
         if decision == Decision::Replaces {
             let former = CatalogWrite::Deregister(Deregistration { node: name, service_id: "", check_id: "" });
-            consensus.propose(&former).await.map_err(|error| not_now(error.to_string()))?;
+            consensus.propose(&former).await.map_err(|error| try_later(error.to_string()))?;
         }
-        Ok(self.granted(0, role, Signed::default())?)
+        Ok(self.granted(0, role, SignedChain::default())?)
     }
 
     /// Checks the cluster versions that the node supports. Called before the token is used, so that it stays valid for another attempt.
-    fn check_program(&self, request: &EnrolRequest) -> Result<(), Denied> {
-        let version = self.parts.consensus.cluster_version().map_err(|error| not_now(chain(&error)))?;
-        match request.understands.incompatibility(version) {
+    fn check_versions(&self, request: &EnrolRequest) -> Result<(), Denied> {
+        let version = self.parts.consensus.cluster_version().map_err(|error| try_later(chain(&error)))?;
+        match request.versions.incompatibility(version) {
             None => Ok(()),
             Some(why) => Err(denied(RefusalCode::Version, Refusal::NotAllowed, why)),
         }
@@ -299,8 +301,8 @@ impl Enroller {
         let address = origin(&from.ip().to_string(), &self.parts.consensus.identity().name);
         let now_ms = self.parts.clock.wall().as_millis();
         let used = UseJoinToken { id, now_ms, name, spki, from: &address };
-        let committed = self.parts.consensus.propose(&used).await.map_err(|error| not_now(error.to_string()))?;
-        Ok(committed.outcome.map_err(spent)?)
+        let committed = self.parts.consensus.propose(&used).await.map_err(|error| try_later(error.to_string()))?;
+        Ok(committed.outcome.map_err(spent_token)?)
     }
 
     /// Returns the id of a node that was admitted before but did not receive the response.
@@ -318,17 +320,17 @@ impl Enroller {
         match self.parts.consensus.membership().admit(0, NodeInfo { name, rpc, http }, role).await {
             Ok(node_id) => Ok(node_id),
             Err(AdmitError::NotLeader) => Err(NotGranted::NotLeader),
-            Err(error) => Err(not_now(chain(&error)).into()),
+            Err(error) => Err(try_later(chain(&error)).into()),
         }
     }
 }
 
 /// Checks that this leader can connect to a new node, which would receive no data otherwise.
 async fn check_port(rpc: &str) -> Result<(), Denied> {
-    let cause = match timeout(CONNECT_MAX, TcpStream::connect(rpc)).await {
+    let cause = match timeout(CONNECT_TIMEOUT, TcpStream::connect(rpc)).await {
         Ok(Ok(_connected)) => return Ok(()),
         Ok(Err(error)) => error.to_string(),
-        Err(_elapsed) => format!("no response within {} s", CONNECT_MAX.as_secs()),
+        Err(_elapsed) => format!("no response within {} s", CONNECT_TIMEOUT.as_secs()),
     };
     let why = format!(
         "the leader cannot connect to {rpc}, the address of this node for the other members ({cause}); open this port in \
@@ -337,7 +339,7 @@ async fn check_port(rpc: &str) -> Result<(), Denied> {
     Err(denied(RefusalCode::Port, Refusal::NotAllowed, why))
 }
 
-fn spent(refusal: JoinTokenRefusal) -> Denied {
+fn spent_token(refusal: JoinTokenRefusal) -> Denied {
     denied(RefusalCode::Spent, Refusal::Token(refusal), refusal.to_string())
 }
 
@@ -353,36 +355,36 @@ fn read(request: &[u8]) -> Result<(Envelope<'_>, EnrolRequest), String> {
 }
 
 /// Encodes a response. It contains a proof if the client needs one because it could not verify a certificate.
-fn sealed(answer: &EnrolAnswer, token: Option<&Token>, exporter: &[u8; 32]) -> Vec<u8> {
-    let body = answer.encode();
+fn encode_response(response: &EnrolResponse, token: Option<&Token>, exporter: &[u8; 32]) -> Vec<u8> {
+    let body = response.encode();
     let proof = token.filter(|token| matches!(token.purpose(), Purpose::Bootstrap { .. }));
-    let proof = proof.map(|token| prove(token, Signer::Answerer, Bound { exporter, request: &body }));
+    let proof = proof.map(|token| prove(token, Signer::Responder, ProofBinding { exporter, request: &body }));
     Envelope { body: &body, proof }.encode()
 }
 
 /// Answers a request while this node is not a member itself. Nodes with the same bootstrap token agree in this way on which of them forms
 /// the cluster.
-pub fn answer_as_newcomer(
+pub fn respond_as_newcomer(
     token: Option<&Token>,
     promise: &FoundingPromise,
     exporter: &[u8; 32],
     request: &[u8],
 ) -> Bytes {
-    let refused = |code, why: &str| EnrolAnswer::Refused { code, why: why.to_owned() };
+    let refused = |code, why: &str| EnrolResponse::Refused { code, why: why.to_owned() };
     let (envelope, request) = match read(request) {
         Ok(read) => read,
-        Err(why) => return Bytes::from(sealed(&refused(RefusalCode::Malformed, &why), None, exporter)),
+        Err(why) => return Bytes::from(encode_response(&refused(RefusalCode::Malformed, &why), None, exporter)),
     };
     let own = token.filter(|token| token.id().bytes() == request.token);
-    let proven = own.is_some_and(|token| envelope.is_proven(&public_key(token), Signer::Asker, exporter));
-    let answer = match proven {
-        true if request.former => EnrolAnswer::NotMember { promised: promise.give(&request.name) },
+    let proven = own.is_some_and(|token| envelope.is_proven(&public_key(token), Signer::Requester, exporter));
+    let response = match proven {
+        true if request.wants_to_form => EnrolResponse::NotMember { promised: promise.give(&request.name) },
         true => {
             promise.release(&request.name);
-            EnrolAnswer::NotMember { promised: false }
+            EnrolResponse::NotMember { promised: false }
         }
         // Without a cluster there is nothing to join. A client with another token continues with other nodes.
-        false => refused(RefusalCode::NotNow, "this node is not in a cluster yet, and does not know the token"),
+        false => refused(RefusalCode::TryLater, "this node is not in a cluster yet, and does not know the token"),
     };
-    Bytes::from(sealed(&answer, own.filter(|_| proven), exporter))
+    Bytes::from(encode_response(&response, own.filter(|_| proven), exporter))
 }

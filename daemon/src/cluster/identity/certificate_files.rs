@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Interval of the checks. Files are read once two checks find them unchanged, because someone may be replacing the three.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The certificate files of a node. Cheap to clone.
 #[derive(Clone)]
@@ -26,26 +26,26 @@ pub struct CertificateFiles {
 struct Inner {
     tls: Tls,
     metrics: Metrics,
-    seen: Mutex<Seen>,
+    state: Mutex<PollState>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct PollState {
     /// State of the files at the last check.
-    last: Option<Stamp>,
+    last: Option<FileStamp>,
     /// State of the files when they were last read, whether they were accepted or not.
-    read: Option<Stamp>,
+    read: Option<FileStamp>,
     /// The reason why they were not accepted.
-    refused: Option<String>,
+    last_error: Option<String>,
 }
 
 /// Identifies a state of the files: device, inode, size, modification and change time of each; `None`: the file does not exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Stamp([Option<[i128; 7]>; 3]);
+struct FileStamp([Option<[i128; 7]>; 3]);
 
-impl Stamp {
-    fn of(config: &TlsConfig) -> Stamp {
-        Stamp([&config.cert_file, &config.key_file, &config.ca_file].map(|path| Stamp::of_file(path)))
+impl FileStamp {
+    fn of(config: &TlsConfig) -> FileStamp {
+        FileStamp([&config.cert_file, &config.key_file, &config.ca_file].map(|path| FileStamp::of_file(path)))
     }
 
     fn of_file(path: &Path) -> Option<[i128; 7]> {
@@ -61,30 +61,30 @@ impl CertificateFiles {
     /// Creates this for a node that has just read its files; `None`: it uses no files.
     pub fn of(tls: &Tls, metrics: &Metrics) -> Option<CertificateFiles> {
         let config = tls.files()?;
-        let seen = Seen { read: Some(Stamp::of(&config)), ..Seen::default() };
-        let inner = Inner { tls: tls.clone(), metrics: metrics.clone(), seen: Mutex::new(seen) };
-        let brought = CertificateFiles { inner: Arc::new(inner) };
-        brought.show();
-        Some(brought)
+        let seen = PollState { read: Some(FileStamp::of(&config)), ..PollState::default() };
+        let inner = Inner { tls: tls.clone(), metrics: metrics.clone(), state: Mutex::new(seen) };
+        let cert_files = CertificateFiles { inner: Arc::new(inner) };
+        cert_files.update_metrics();
+        Some(cert_files)
     }
 
     /// Checks the files until `stop`.
     pub async fn run(self, stop: CancellationToken) {
         while !stop.is_cancelled() {
-            stop.run_until_cancelled(tokio::time::sleep(LOOK)).await;
+            stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
             let me = self.clone();
             // On a blocking thread, because the files may be on a network file system.
-            if tokio::task::spawn_blocking(move || me.look()).await.is_err() {
+            if tokio::task::spawn_blocking(move || me.poll()).await.is_err() {
                 return;
             }
         }
     }
 
     /// Reads and validates these files, without using them yet. If they are invalid, that is logged, and the old certificate stays in use.
-    pub fn read(&self, config: &TlsConfig) -> Result<(StagedTls, Read), TlsError> {
-        let stamp = Stamp::of(config);
+    pub fn read(&self, config: &TlsConfig) -> Result<(StagedTls, ReadStamp), TlsError> {
+        let stamp = FileStamp::of(config);
         match self.inner.tls.stage(config.clone()) {
-            Ok(fresh) => Ok((fresh, Read(stamp))),
+            Ok(fresh) => Ok((fresh, ReadStamp(stamp))),
             Err(error) => {
                 self.refuse(stamp, &error);
                 Err(error)
@@ -93,13 +93,13 @@ impl CertificateFiles {
     }
 
     /// Uses the new certificate for all further connections. Returns whether it differs from the old one.
-    pub fn take(&self, fresh: StagedTls, read: Read) -> bool {
+    pub fn install(&self, fresh: StagedTls, read: ReadStamp) -> bool {
         let new = self.inner.tls.activate(fresh);
-        let mut seen = self.seen();
-        (seen.read, seen.refused) = (Some(read.0), None);
+        let mut seen = self.state();
+        (seen.read, seen.last_error) = (Some(read.0), None);
         drop(seen);
         self.inner.metrics.supervision.reload.reloaded(ReloadedPart::Certificates, true);
-        self.show();
+        self.update_metrics();
         if let Some(own) = self.inner.tls.own_cert().filter(|_| new) {
             tracing::info!(valid_until = date(own.validity.not_after_ms), "new certificate files are in use");
         }
@@ -107,14 +107,14 @@ impl CertificateFiles {
     }
 
     /// Returns why the current files are not used, if so.
-    pub fn refused(&self) -> Option<String> {
-        self.seen().refused.clone()
+    pub fn last_error(&self) -> Option<String> {
+        self.state().last_error.clone()
     }
 
-    fn look(&self) {
+    fn poll(&self) {
         let Some(config) = self.inner.tls.files() else { return };
-        let now = Stamp::of(&config);
-        let mut seen = self.seen();
+        let now = FileStamp::of(&config);
+        let mut seen = self.state();
         let quiet = seen.last.as_ref() == Some(&now);
         let known = seen.read.as_ref() == Some(&now);
         seen.last = Some(now);
@@ -123,33 +123,33 @@ impl CertificateFiles {
             return;
         }
         if let Ok((fresh, read)) = self.read(&config) {
-            self.take(fresh, read);
+            self.install(fresh, read);
         }
     }
 
-    fn refuse(&self, stamp: Stamp, error: &TlsError) {
+    fn refuse(&self, stamp: FileStamp, error: &TlsError) {
         let why = chain(error);
-        let mut seen = self.seen();
-        (seen.read, seen.refused) = (Some(stamp), Some(why.clone()));
+        let mut seen = self.state();
+        (seen.read, seen.last_error) = (Some(stamp), Some(why.clone()));
         drop(seen);
         self.inner.metrics.supervision.reload.reloaded(ReloadedPart::Certificates, false);
         tracing::error!(error = why, "changed certificate files cannot be used; the old certificate stays in use");
     }
 
     /// Updates the metrics with the expiry of the certificates in use.
-    fn show(&self) {
+    fn update_metrics(&self) {
         let tls = &self.inner.tls;
         let own = tls.own_cert().map(|own| (CertificateMetric::Node, own.validity.not_after_ms));
         let end = |root| CertInfo::of(root).ok().map(|facts| facts.validity.not_after_ms);
         let first = tls.roots().iter().filter_map(end).min().map(|ms| (CertificateMetric::Authority, ms));
-        self.inner.metrics.identity.ends(&own.into_iter().chain(first).collect::<Vec<_>>());
+        self.inner.metrics.identity.set_expiries(&own.into_iter().chain(first).collect::<Vec<_>>());
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        lock(&self.inner.seen)
+    fn state(&self) -> MutexGuard<'_, PollState> {
+        lock(&self.inner.state)
     }
 }
 
 /// The state of the files that were read.
 #[derive(Debug)]
-pub struct Read(Stamp);
+pub struct ReadStamp(FileStamp);

@@ -1,10 +1,10 @@
 //! The state of a node's identity for operators: its certificate, the CA that signed it, and the encryption of connections.
 
-use super::authority::Authority;
 use super::certificate_files::CertificateFiles;
+use super::cluster_ca::ClusterCa;
 use super::join_setup::JoinSetup;
 use crate::clock::Clock;
-use crate::cluster::ca::life_of;
+use crate::cluster::ca::lifetime_of;
 use crate::peer::{Encryption, Pool};
 use crate::tls::{CertInfo, Tls, Validity, date, exposed_secret};
 use std::time::Duration;
@@ -15,9 +15,9 @@ pub struct CertificateStatus {
     /// TLS of this node; `None`: its connections are not encrypted.
     pub tls: Option<Tls>,
     /// The cluster's CA; `None`: certificates come from files, or there are none.
-    pub authority: Option<Authority>,
+    pub ca: Option<ClusterCa>,
     /// The certificate files, if the operator provides them.
-    pub brought: Option<CertificateFiles>,
+    pub cert_files: Option<CertificateFiles>,
     /// The setup for other nodes to join, if this node lacked it when it started.
     pub join_setup: Option<JoinSetup>,
     pub pool: Pool,
@@ -29,24 +29,24 @@ pub struct CertificateStatus {
 pub struct OwnCertificate {
     pub facts: CertInfo,
     /// Number of the cluster's CA that signed it; `None`: an external CA did.
-    pub authority: Option<u64>,
+    pub ca: Option<u64>,
     /// Time until it expires; zero if it has expired.
-    pub left: Duration,
+    pub remaining: Duration,
 }
 
 impl CertificateStatus {
     /// Returns this node's own certificate, if it has one.
     pub fn certificate(&self) -> Option<OwnCertificate> {
         let facts = self.tls.as_ref()?.own_cert()?;
-        let stored = self.authority.as_ref().and_then(|authority| authority.stored().ok().flatten());
+        let stored = self.ca.as_ref().and_then(|ca| ca.stored().ok().flatten());
         let signer = stored.as_ref().and_then(|stored| {
             let signed = |certificate| CertInfo::of(certificate).is_ok_and(|signer| facts.is_signed_by(&signer));
             stored.record.generations().iter().find(|generation| signed(&generation.certificate))
         });
         let left_ms = facts.validity.not_after_ms.saturating_sub(self.clock.wall().as_millis());
         Some(OwnCertificate {
-            authority: signer.map(|generation| generation.number),
-            left: Duration::from_millis(left_ms),
+            ca: signer.map(|generation| generation.number),
+            remaining: Duration::from_millis(left_ms),
             facts,
         })
     }
@@ -59,44 +59,44 @@ impl CertificateStatus {
     /// Returns the reason why this node's certificate keeps it from working, if there is one.
     pub fn not_ready(&self) -> Option<String> {
         let now_ms = self.clock.wall().as_millis();
-        let replaced = self.authority.as_ref().and_then(Authority::replaced_before_it_was_valid);
-        let leaderless = || self.authority.as_ref().is_some_and(|own| !own.consensus().contact().known_leader);
+        let replaced = self.ca.as_ref().and_then(ClusterCa::premature_certificate);
+        let leaderless = || self.ca.as_ref().is_some_and(|own| !own.consensus().contact().known_leader);
         let own = self.tls.as_ref()?.own_cert()?;
         invalid(own.validity, now_ms, self.advice())
-            .or_else(|| replaced.filter(|_| leaderless()).and_then(|before| invalid(before, now_ms, REPLACED)))
+            .or_else(|| replaced.filter(|_| leaderless()).and_then(|before| invalid(before, now_ms, REPLACED_ADVICE)))
     }
 
     /// Returns problems that will stop this node from working unless an operator acts.
     pub fn warnings(&self) -> Vec<String> {
-        let refused = self.brought.as_ref().and_then(CertificateFiles::refused);
+        let refused = self.cert_files.as_ref().and_then(CertificateFiles::last_error);
         let refused = refused.map(|why| {
             format!("the changed certificate files cannot be used, so the previous ones stay in use: {why}")
         });
-        refused.into_iter().chain(self.ends_soon()).chain(self.exposed_secrets()).collect()
+        refused.into_iter().chain(self.expiry_warning()).chain(self.exposed_secrets()).collect()
     }
 
     fn exposed_secrets(&self) -> impl Iterator<Item = String> {
         let key = self.tls.as_ref().and_then(Tls::files).map(|files| ("the private key", files.key_file));
-        let sealing = self.authority.as_ref().map(|authority| ("the sealing key", authority.sealing_key_file()));
+        let sealing = self.ca.as_ref().map(|ca| ("the sealing key", ca.sealing_key_file()));
         let secrets = key.into_iter().chain(sealing);
         secrets.filter_map(|(what, path)| exposed_secret(what, &path)).map(|exposed| exposed.to_string())
     }
 
-    fn ends_soon(&self) -> Option<String> {
+    fn expiry_warning(&self) -> Option<String> {
         let own = self.certificate()?;
         let validity = own.facts.validity;
         // Certificates from files may be dated back as well, but it is unknown by how much.
-        let life = if self.authority.is_some() { life_of(validity) } else { validity.length() };
+        let lifetime = if self.ca.is_some() { lifetime_of(validity) } else { validity.length() };
         // Certificates are renewed at a third of their life. If less than a fifth is left, the renewal failed.
-        let short = own.left < life / 5;
-        (short && !own.left.is_zero()).then(|| {
+        let short = own.remaining < lifetime / 5;
+        (short && !own.remaining.is_zero()).then(|| {
             let until = date(own.facts.validity.not_after_ms);
             format!("this node's certificate expires on {until} and was not renewed; {}", self.advice())
         })
     }
 
     fn advice(&self) -> &'static str {
-        match self.authority {
+        match self.ca {
             Some(_) => "see its log, and `konsulctl ca status`",
             None => "put a new one into the files of tls.cert_file and tls.key_file",
         }
@@ -104,7 +104,7 @@ impl CertificateStatus {
 }
 
 /// Advice for a node that signed itself another certificate, because the old one was not valid yet.
-const REPLACED: &str = "this node has issued itself a temporary certificate by its own clock";
+const REPLACED_ADVICE: &str = "this node has issued itself a temporary certificate by its own clock";
 
 /// Returns the reason why a certificate is not valid now, if it is not.
 fn invalid(validity: Validity, now_ms: u64, advice: &str) -> Option<String> {
@@ -130,12 +130,12 @@ mod tests {
     #[test]
     fn a_certificate_that_is_not_valid_is_named_with_its_date_and_the_clock() {
         let validity = Validity { not_before_ms: 1_800_000_000_000, not_after_ms: 1_800_100_000_000 };
-        let told = |now_ms| invalid(validity, now_ms, "renew it");
-        assert_eq!(told(1_800_000_000_000), None);
-        let early = told(1_799_999_999_000).unwrap();
+        let reported = |now_ms| invalid(validity, now_ms, "renew it");
+        assert_eq!(reported(1_800_000_000_000), None);
+        let early = reported(1_799_999_999_000).unwrap();
         assert!(early.starts_with("the certificate is not valid before Jan 15 08:00:00 2027"), "{early}");
         assert!(early.contains("clock says Jan 15 07:59:59 2027") && early.ends_with("renew it"), "{early}");
-        let late = told(1_800_100_000_000).unwrap();
+        let late = reported(1_800_100_000_000).unwrap();
         assert!(late.contains("expired on Jan 16 11:46:40 2027") && late.ends_with("renew it"), "{late}");
     }
 }

@@ -73,12 +73,12 @@ impl IdentityFiles {
     }
 
     /// Path of the key of a node that is about to join.
-    fn joining(&self) -> PathBuf {
+    fn joining_key_path(&self) -> PathBuf {
         self.dir.join("joining.key")
     }
 
     /// Path of the record of a new CA that is not in the replicated state yet. The key in it is sealed.
-    fn founding(&self) -> PathBuf {
+    fn founding_path(&self) -> PathBuf {
         self.dir.join("founding.ca")
     }
 
@@ -95,7 +95,7 @@ impl IdentityFiles {
         let keys = PrivateKeyDer::pem_slice_iter(&keys).collect::<Result<Vec<_>, _>>();
         let keys = keys.map_err(|source| IdentityError::NotPem { path: path.clone(), source })?;
         warn_if_exposed("this node's private key", &path);
-        let key = keys.into_iter().find(|key| fits(key, &leaf)).ok_or(IdentityError::NoKey { path })?;
+        let key = keys.into_iter().find(|key| key_matches(key, &leaf)).ok_or(IdentityError::NoKey { path })?;
         Ok(Some(Material { chain, key, roots, cross_signed: Vec::new() }))
     }
 
@@ -113,7 +113,7 @@ impl IdentityFiles {
 
     /// Deletes the identity of this node. Its id was lost with its data, and it will get another one when it joins.
     pub fn remove(&self) -> Result<(), IdentityError> {
-        let all = [self.chain(), self.key(), self.roots(), self.founding(), self.joining()];
+        let all = [self.chain(), self.key(), self.roots(), self.founding_path(), self.joining_key_path()];
         for path in all.iter().filter(|path| path.exists()) {
             durable::remove(path).map_err(IdentityError::Write)?;
         }
@@ -128,7 +128,7 @@ impl IdentityFiles {
     /// Returns the key to join with, and creates it if there is none. After a crash the node asks with the same key again, so it receives
     /// the membership that it was granted before.
     pub fn joining_key(&self) -> Result<KeyPair, IdentityError> {
-        let path = self.joining();
+        let path = self.joining_key_path();
         if let Some(bytes) = read(&path)? {
             let key = PrivateKeyDer::from_pem_slice(&bytes);
             let key = key.map_err(|source| IdentityError::NotPem { path: path.clone(), source })?;
@@ -143,33 +143,33 @@ impl IdentityFiles {
 
     /// Uses the key to join with that these other files contain, if they contain one.
     pub fn copy_joining_key(&self, from: &IdentityFiles) -> Result<(), IdentityError> {
-        let Some(key) = read(&from.joining())? else { return Ok(()) };
+        let Some(key) = read(&from.joining_key_path())? else { return Ok(()) };
         durable::create_dir_all(&self.dir).map_err(IdentityError::Write)?;
-        durable::write(&self.joining(), &key).map_err(IdentityError::Write)
+        durable::write(&self.joining_key_path(), &key).map_err(IdentityError::Write)
     }
 
     /// Deletes the key to join with, after this node became a member and stored its identity.
     pub fn remove_joining_key(&self) -> Result<(), IdentityError> {
-        durable::remove(&self.joining()).map(drop).map_err(IdentityError::Write)
+        durable::remove(&self.joining_key_path()).map(drop).map_err(IdentityError::Write)
     }
 
     /// Stores the record of a new CA until the replicated state contains it.
     pub fn store_founding(&self, record: &CaRecord) -> Result<(), IdentityError> {
         assert_eq!(record.active().stage, Stage::Active, "a record has one that signs");
         durable::create_dir_all(&self.dir).map_err(IdentityError::Write)?;
-        durable::write(&self.founding(), &record.encode()).map_err(IdentityError::Write)
+        durable::write(&self.founding_path(), &record.encode()).map_err(IdentityError::Write)
     }
 
     /// Returns the record of a new CA, if the replicated state does not contain it yet.
     pub fn load_founding(&self) -> Result<Option<CaRecord>, IdentityError> {
-        let path = self.founding();
+        let path = self.founding_path();
         let Some(bytes) = read(&path)? else { return Ok(None) };
         CaRecord::decode(&bytes).map(Some).map_err(|source| IdentityError::Record { path, source })
     }
 
     /// Deletes that record, because the replicated state contains it.
     pub fn remove_founding(&self) -> Result<(), IdentityError> {
-        durable::remove(&self.founding()).map(drop).map_err(IdentityError::Write)
+        durable::remove(&self.founding_path()).map(drop).map_err(IdentityError::Write)
     }
 }
 
@@ -191,7 +191,7 @@ fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>
     Ok(found)
 }
 
-fn fits(key: &PrivateKeyDer<'_>, leaf: &CertInfo) -> bool {
+fn key_matches(key: &PrivateKeyDer<'_>, leaf: &CertInfo) -> bool {
     let public = KeyPair::try_from(key).map(|key| Sha256::digest(key.subject_public_key_info()));
     public.is_ok_and(|hash| hash.as_slice() == leaf.spki_sha256)
 }
@@ -215,16 +215,16 @@ pub fn pem(label: &str, der: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::ca::{Ca, SealingKey, Subject, Term, request};
+    use crate::cluster::ca::{Ca, IssuePeriod, SealingKey, Subject, new_csr};
     use crate::tls::MemberId;
     use std::os::unix::fs::PermissionsExt;
     use std::time::Duration;
 
     fn material(ca: &Ca) -> Material {
-        let (key, csr) = request().unwrap();
+        let (key, csr) = new_csr().unwrap();
         let subject =
             Subject { member: MemberId { cluster_id: [7; 16], node_id: 1 }, name: "n1".to_owned(), hosts: Vec::new() };
-        let term = Term { now_ms: 1_800_000_000_000, life: Duration::from_secs(3600) };
+        let term = IssuePeriod { now_ms: 1_800_000_000_000, lifetime: Duration::from_secs(3600) };
         let chain = vec![ca.issue(&csr, &subject, term).unwrap()];
         Material { chain, key: key.into(), roots: vec![ca.certificate().clone()], cross_signed: Vec::new() }
     }
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_is_found_as_it_was_kept_and_its_key_is_its_owners() {
+    fn an_identity_round_trips_and_its_key_file_is_private() {
         let dir = tempfile::tempdir().unwrap();
         let files = IdentityFiles::in_data_dir(dir.path());
         assert!(files.load().unwrap().is_none());
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_do_not_fit_are_named() {
+    fn the_error_names_mismatched_files() {
         let dir = tempfile::tempdir().unwrap();
         let files = IdentityFiles::in_data_dir(dir.path());
         let ca = Ca::create([7; 16], 1_800_000_000_000).unwrap();
@@ -292,7 +292,7 @@ mod tests {
         let files = IdentityFiles::in_data_dir(dir.path());
         let key = files.joining_key().unwrap();
         assert_eq!(files.joining_key().unwrap().serialized_der(), key.serialized_der());
-        let mode = std::fs::metadata(files.joining()).unwrap().permissions().mode();
+        let mode = std::fs::metadata(files.joining_key_path()).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         files.remove_joining_key().unwrap();
         files.remove_joining_key().unwrap();

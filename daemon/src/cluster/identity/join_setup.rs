@@ -5,7 +5,7 @@
 //! host. Creating the first join token sets them up. From the next start on, the node is like any other that has a certificate of its
 //! cluster.
 
-use super::authority::{Authority, AuthorityError};
+use super::cluster_ca::{ClusterCa, ClusterCaError};
 use super::files::IdentityFiles;
 use crate::cluster::local::{self, NoAddress};
 use crate::durable::{self, DurableError};
@@ -34,9 +34,9 @@ pub enum JoinSetupError {
     #[error(transparent)]
     Address(#[from] NoAddress),
     #[error("write this node's address")]
-    Keep(#[from] DurableError),
+    Store(#[from] DurableError),
     #[error("create the certificate authority of this cluster")]
-    Authority(#[from] AuthorityError),
+    Ca(#[from] ClusterCaError),
     #[error("the cluster did not record this node's address in time; try again")]
     NotWritten,
     #[error(
@@ -65,7 +65,7 @@ pub enum PeerPort {
 
 /// Components that a [`JoinSetup`] needs.
 pub struct JoinSetupParts {
-    pub authority: Authority,
+    pub ca: ClusterCa,
     pub files: IdentityFiles,
     pub port: PeerPort,
     /// The address that other nodes connect to; `None`: detected.
@@ -78,7 +78,7 @@ pub struct JoinSetupParts {
 #[derive(Clone)]
 pub struct JoinSetup {
     /// The components for the setup; `None`: it is complete.
-    missing: Arc<Mutex<Option<JoinSetupParts>>>,
+    pending: Arc<Mutex<Option<JoinSetupParts>>>,
     tasks: TaskTracker,
     /// The runtime of consensus and peer connections.
     runtime: Handle,
@@ -87,21 +87,21 @@ pub struct JoinSetup {
 impl JoinSetup {
     /// Creates the setup. Must be called on the runtime that serves peers.
     pub fn new(parts: JoinSetupParts, tasks: TaskTracker) -> JoinSetup {
-        JoinSetup { missing: Arc::new(Mutex::new(Some(parts))), tasks, runtime: Handle::current() }
+        JoinSetup { pending: Arc::new(Mutex::new(Some(parts))), tasks, runtime: Handle::current() }
     }
 
     /// Returns when other nodes can join. A failure leaves the node unchanged, and the next call tries again.
     pub async fn complete(&self) -> Result<(), JoinSetupError> {
-        let missing = Arc::clone(&self.missing);
-        self.finish(async move { complete(&mut *missing.lock().await).await }).await
+        let missing = Arc::clone(&self.pending);
+        self.run_detached(async move { complete(&mut *missing.lock().await).await }).await
     }
 
     /// Returns when the cluster has a CA, which is also needed to seal secrets. Other nodes cannot join yet.
-    pub async fn found(&self) -> Result<(), JoinSetupError> {
-        let missing = Arc::clone(&self.missing);
-        self.finish(async move {
+    pub async fn ensure_ca(&self) -> Result<(), JoinSetupError> {
+        let missing = Arc::clone(&self.pending);
+        self.run_detached(async move {
             match &*missing.lock().await {
-                Some(JoinSetupParts { authority, files, .. }) => found(authority, files).await,
+                Some(JoinSetupParts { ca, files, .. }) => ensure_ca(ca, files).await,
                 None => Ok(()),
             }
         })
@@ -109,7 +109,7 @@ impl JoinSetup {
     }
 
     /// Runs the setup in a separate task, so that a client that disconnects does not interrupt it.
-    async fn finish(
+    async fn run_detached(
         &self,
         work: impl Future<Output = Result<(), JoinSetupError>> + Send + 'static,
     ) -> Result<(), JoinSetupError> {
@@ -117,24 +117,24 @@ impl JoinSetup {
     }
 }
 
-async fn found(authority: &Authority, files: &IdentityFiles) -> Result<(), JoinSetupError> {
-    if authority.tls().own_cert().is_some() {
+async fn ensure_ca(ca: &ClusterCa, files: &IdentityFiles) -> Result<(), JoinSetupError> {
+    if ca.tls().own_cert().is_some() {
         return Ok(());
     }
-    if authority.consensus().status().members.len() > 1 {
+    if ca.consensus().status().members.len() > 1 {
         return Err(JoinSetupError::Lost { path: files.dir().to_owned() });
     }
-    Ok(authority.found_late(files).await?)
+    Ok(ca.create_late(files).await?)
 }
 
 async fn complete(missing: &mut Option<JoinSetupParts>) -> Result<(), JoinSetupError> {
-    let Some(JoinSetupParts { authority, files, port, advertise, address_file }) = missing else { return Ok(()) };
+    let Some(JoinSetupParts { ca, files, port, advertise, address_file }) = missing else { return Ok(()) };
     // The port comes first, because opening it is most likely to fail. If a later step fails, it is closed again.
     let (bound, at) = port.bind()?;
     let rpc = local::advertised(advertise.as_deref(), at, None)?;
     durable::write(address_file, rpc.as_bytes())?;
-    found(authority, files).await?;
-    if !authority.consensus().announcer().change_address(&rpc, ADDRESS_TIMEOUT).await {
+    ensure_ca(ca, files).await?;
+    if !ca.consensus().announcer().change_address(&rpc, ADDRESS_TIMEOUT).await {
         return Err(JoinSetupError::NotWritten);
     }
     tracing::info!(%rpc, "other nodes can now join this one");

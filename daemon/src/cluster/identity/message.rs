@@ -14,7 +14,7 @@ pub enum MemberRequest {
     /// Asks a member for a sealing key. Only members receive it.
     SealingKey { id: SealingKeyId },
     /// Asks a node for its certificate data and the CAs that it trusts.
-    Show,
+    GetTrustState,
     /// Asks the leader to begin a rotation of the CA.
     Rotate,
     /// Asks the leader which members a rotation waits for.
@@ -23,16 +23,16 @@ pub enum MemberRequest {
 
 /// The response to a [`MemberRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MemberAnswer {
-    Signed(Signed),
+pub enum MemberResponse {
+    Signed(SignedChain),
     SealingKey(SealingKey),
-    Shown(Shown),
+    TrustState(TrustState),
     /// The rotation to the CA with this number has begun.
     Rotating {
         number: u64,
     },
     Progress {
-        waiting: Vec<Waiting>,
+        waiting: Vec<PendingMember>,
     },
     /// Only the leader can answer this request.
     NotLeader,
@@ -44,7 +44,7 @@ pub enum MemberAnswer {
 
 /// A certificate, and the CAs that verify it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Signed {
+pub struct SignedChain {
     /// The certificate, then any intermediates.
     pub chain: Vec<CertificateDer<'static>>,
     /// The CAs to trust.
@@ -55,7 +55,7 @@ pub struct Signed {
 
 /// A node's certificate data, and the CAs that it trusts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shown {
+pub struct TrustState {
     /// Key identifier of the CA that signed its certificate; empty if the certificate has none.
     pub issuer: Vec<u8>,
     pub not_after_ms: u64,
@@ -66,27 +66,27 @@ pub struct Shown {
 
 /// A member that a rotation waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Waiting {
+pub struct PendingMember {
     pub node_id: u64,
     pub name: String,
     /// The missing step of the member, or the reason why it did not answer.
     pub why: String,
 }
 
-variants!(MemberRequest { 1 => Renew { csr }, 2 => SealingKey { id }, 3 => Show, 4 => Rotate, 5 => Progress });
-variants!(MemberAnswer {
+variants!(MemberRequest { 1 => Renew { csr }, 2 => SealingKey { id }, 3 => GetTrustState, 4 => Rotate, 5 => Progress });
+variants!(MemberResponse {
     1 => Signed(signed),
     2 => SealingKey(key),
-    3 => Shown(shown),
+    3 => TrustState(shown),
     4 => Rotating { number },
     5 => Progress { waiting },
     6 => NotLeader,
     7 => Refused { why },
 });
-fields!(Shown { issuer, not_after_ms, roots, sealing_keys });
-fields!(Waiting { node_id, name, why });
+fields!(TrustState { issuer, not_after_ms, roots, sealing_keys });
+fields!(PendingMember { node_id, name, why });
 
-impl Encode for Signed {
+impl Encode for SignedChain {
     fn put(&self, to: &mut Writer) {
         for certificates in [&self.chain, &self.roots, &self.bridges] {
             to.usize(certificates.len());
@@ -95,10 +95,10 @@ impl Encode for Signed {
     }
 }
 
-impl Decode<'_> for Signed {
-    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<Signed, DecodeError> {
+impl Decode<'_> for SignedChain {
+    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<SignedChain, DecodeError> {
         let mut certificates = || from.list(name, |from| Ok(CertificateDer::from(from.bytes(name)?.to_vec())));
-        Ok(Signed { chain: certificates()?, roots: certificates()?, bridges: certificates()? })
+        Ok(SignedChain { chain: certificates()?, roots: certificates()?, bridges: certificates()? })
     }
 }
 
@@ -112,16 +112,16 @@ impl MemberRequest {
     }
 }
 
-impl MemberAnswer {
+impl MemberResponse {
     pub fn encode(&self) -> Vec<u8> {
         encode_versioned(VERSION, self)
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<MemberAnswer, DecodeError> {
+    pub fn decode(bytes: &[u8]) -> Result<MemberResponse, DecodeError> {
         let mut from = Reader::new(bytes);
         from.version("version of a member response", VERSION)?;
         // Later versions may send more.
-        MemberAnswer::get(&mut from, "member response")
+        MemberResponse::get(&mut from, "member response")
     }
 }
 
@@ -134,42 +134,42 @@ mod tests {
         [
             MemberRequest::Renew { csr: vec![1, 2] },
             MemberRequest::SealingKey { id: SealingKeyId([3; 8]) },
-            MemberRequest::Show,
+            MemberRequest::GetTrustState,
             MemberRequest::Rotate,
             MemberRequest::Progress,
         ]
     }
 
-    fn answers() -> [MemberAnswer; 7] {
+    fn responses() -> [MemberResponse; 7] {
         let certificate = |byte| CertificateDer::from(vec![byte]);
-        let waiting = Waiting { node_id: 9, name: "n".to_owned(), why: "y".to_owned() };
+        let waiting = PendingMember { node_id: 9, name: "n".to_owned(), why: "y".to_owned() };
         [
-            MemberAnswer::Signed(Signed {
+            MemberResponse::Signed(SignedChain {
                 chain: vec![certificate(1)],
                 roots: vec![certificate(2), certificate(3)],
                 bridges: Vec::new(),
             }),
-            MemberAnswer::SealingKey(SealingKey::from_bytes([4; 32])),
-            MemberAnswer::Shown(Shown {
+            MemberResponse::SealingKey(SealingKey::from_bytes([4; 32])),
+            MemberResponse::TrustState(TrustState {
                 issuer: vec![5],
                 not_after_ms: 6,
                 roots: vec![[7; 32]],
                 sealing_keys: vec![SealingKeyId([8; 8])],
             }),
-            MemberAnswer::Rotating { number: 2 },
-            MemberAnswer::Progress { waiting: vec![waiting] },
-            MemberAnswer::NotLeader,
-            MemberAnswer::Refused { why: "no".to_owned() },
+            MemberResponse::Rotating { number: 2 },
+            MemberResponse::Progress { waiting: vec![waiting] },
+            MemberResponse::NotLeader,
+            MemberResponse::Refused { why: "no".to_owned() },
         ]
     }
 
     #[test]
-    fn messages_survive_the_wire() {
+    fn messages_round_trip() {
         for request in requests() {
             assert_eq!(MemberRequest::decode(&request.encode()), Ok(request));
         }
-        for answer in answers() {
-            assert_eq!(MemberAnswer::decode(&answer.encode()), Ok(answer));
+        for response in responses() {
+            assert_eq!(MemberResponse::decode(&response.encode()), Ok(response));
         }
     }
 
@@ -178,7 +178,7 @@ mod tests {
         let requests = requests().map(|request| request.encode());
         let expected: [&[u8]; 5] = [&[1, 1, 2, 1, 2], &[1, 2, 3, 3, 3, 3, 3, 3, 3, 3], &[1, 3], &[1, 4], &[1, 5]];
         assert_eq!(requests, expected);
-        let answers = answers().map(|answer| answer.encode());
+        let answers = responses().map(|response| response.encode());
         let shown = [&[1, 3, 1, 5, 6, 1], [7; 32].as_slice(), &[1], &[8; 8]].concat();
         let expected = [
             vec![1, 1, 1, 1, 1, 2, 1, 2, 1, 3, 0],
@@ -195,7 +195,7 @@ mod tests {
     proptest! {
         #[test]
         fn random_bytes_are_an_error_never_a_panic(bytes: Vec<u8>) {
-            let _ = (MemberRequest::decode(&bytes), MemberAnswer::decode(&bytes));
+            let _ = (MemberRequest::decode(&bytes), MemberResponse::decode(&bytes));
         }
     }
 
@@ -203,7 +203,7 @@ mod tests {
     fn mangled_messages_are_refused_without_a_panic() {
         let samples: Vec<Vec<u8>> = requests().iter().map(MemberRequest::encode).collect();
         crate::mangled::survive(&samples, |bytes| drop(MemberRequest::decode(bytes)));
-        let samples: Vec<Vec<u8>> = answers().iter().map(MemberAnswer::encode).collect();
-        crate::mangled::survive(&samples, |bytes| drop(MemberAnswer::decode(bytes)));
+        let samples: Vec<Vec<u8>> = responses().iter().map(MemberResponse::encode).collect();
+        crate::mangled::survive(&samples, |bytes| drop(MemberResponse::decode(bytes)));
     }
 }

@@ -5,9 +5,9 @@
 //! that, and a cluster whose certificates all expired while it was switched off could not elect a leader otherwise. The
 //! same applies to a certificate that is not valid yet, because the clocks were ahead when it was created.
 
-use super::authority::{Authority, AuthorityError, Stored, hosts_of};
+use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa, hosts_of};
 use super::files::{IdentityError, IdentityFiles};
-use super::message::{MemberAnswer, MemberRequest, Signed};
+use super::message::{MemberRequest, MemberResponse, SignedChain};
 use super::secret_sealer::SecretSealer;
 use crate::cluster::ca::{self, CaError, CaRecord, Stage};
 use crate::metrics::{CertificateMetric, IdentityMetrics};
@@ -21,16 +21,16 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Longest interval between checks. A short-lived certificate needs more frequent ones.
-const LOOK_MAX: Duration = Duration::from_secs(1);
-const LOOK_MIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// How long after the start the checks are frequent. A node that has just joined lacks the sealing key, and may soon be the only one that is
 /// left.
-const NEW: Duration = Duration::from_secs(10);
+const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 /// Longest pause after a failed renewal.
-const RETRY_MAX: Duration = Duration::from_secs(60);
-const RETRY_MIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 /// A short-lived certificate is renewed when this much is left, or half of its life if that is less, so that one try may fail.
-const LEFT_MIN: Duration = Duration::from_secs(5);
+const RENEW_MARGIN_MIN: Duration = Duration::from_secs(5);
 /// How much earlier than necessary a renewal may happen, as a factor of the threshold. It spreads the renewals of nodes whose certificates
 /// were signed together.
 const JITTER: std::ops::Range<f64> = 1.0..1.15;
@@ -41,73 +41,73 @@ enum RenewError {
     #[error("make a certificate signing request")]
     Request(#[source] CaError),
     #[error("request a certificate from the leader")]
-    Ask(#[source] AuthorityError),
+    Call(#[source] ClusterCaError),
     #[error("issue a certificate for this node itself")]
-    Sign(#[source] AuthorityError),
+    Sign(#[source] ClusterCaError),
     #[error("the received certificate is not for this node's key and name, or not from a known CA")]
-    Other,
+    WrongCertificate,
     #[error("write the certificate")]
-    Keep(#[source] IdentityError),
+    Store(#[source] IdentityError),
     #[error("use the certificate")]
-    Use(#[source] TlsError),
+    Install(#[source] TlsError),
 }
 
 /// Keeps one node's identity valid.
 pub struct IdentityRenewer {
-    authority: Authority,
+    ca: ClusterCa,
     files: IdentityFiles,
     metrics: IdentityMetrics,
     /// The jitter factor of the current certificate.
-    early: f64,
+    jitter_factor: f64,
     /// Earliest time of the next renewal. It does not use the time of day, which may be the reason for the failure.
     retry_at: Instant,
     /// The last message that was logged, to log it only once.
-    told: Option<String>,
+    last_logged: Option<String>,
     /// The hosts for which a certificate was last requested.
-    asked_for: Vec<String>,
+    requested_hosts: Vec<String>,
 }
 
 impl IdentityRenewer {
-    pub fn new(authority: Authority, files: IdentityFiles, metrics: IdentityMetrics) -> IdentityRenewer {
+    pub fn new(ca: ClusterCa, files: IdentityFiles, metrics: IdentityMetrics) -> IdentityRenewer {
         IdentityRenewer {
-            authority,
+            ca,
             files,
             metrics,
-            early: jitter(),
+            jitter_factor: jitter(),
             retry_at: Instant::now(),
-            told: None,
-            asked_for: Vec::new(),
+            last_logged: None,
+            requested_hosts: Vec::new(),
         }
     }
 
     /// Checks the identity at intervals, and renews what is due, until `stop`.
     pub async fn run(mut self, stop: CancellationToken) {
-        let usual = (self.authority.life() / 100).clamp(LOOK_MIN, LOOK_MAX);
+        let usual = (self.ca.cert_lifetime() / 100).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
         let start = Instant::now();
         while !stop.is_cancelled() {
-            let pause = if start.elapsed() < NEW { LOOK_MIN } else { usual };
-            stop.run_until_cancelled(self.look()).await;
+            let pause = if start.elapsed() < STARTUP_PERIOD { POLL_INTERVAL_MIN } else { usual };
+            stop.run_until_cancelled(self.poll()).await;
             stop.run_until_cancelled(tokio::time::sleep(pause)).await;
         }
     }
 
-    async fn look(&mut self) {
-        match self.authority.stored() {
+    async fn poll(&mut self) {
+        match self.ca.stored() {
             Ok(Some(stored)) => {
                 self.settle_founding(&stored);
-                self.follow(&stored.record);
+                self.update_roots(&stored.record);
                 self.collect_keys(&stored.record).await;
                 self.renew_if_due(&stored.record).await;
             }
-            Ok(None) => self.found().await,
-            Err(error) => self.tell(&error),
+            Ok(None) => self.publish_initial_ca().await,
+            Err(error) => self.log_error(&error),
         }
-        self.metrics.ends(&self.ends());
+        self.metrics.set_expiries(&self.expiries());
     }
 
-    fn ends(&self) -> Vec<(CertificateMetric, u64)> {
-        let own = self.authority.tls().own_cert().map(|facts| (CertificateMetric::Node, facts.validity.not_after_ms));
-        let stored = self.authority.stored().ok().flatten();
+    fn expiries(&self) -> Vec<(CertificateMetric, u64)> {
+        let own = self.ca.tls().own_cert().map(|facts| (CertificateMetric::Node, facts.validity.not_after_ms));
+        let stored = self.ca.stored().ok().flatten();
         let authorities = stored.iter().flat_map(|stored| stored.record.generations()).filter_map(|generation| {
             let which = match generation.stage {
                 Stage::Active => CertificateMetric::Authority,
@@ -120,34 +120,34 @@ impl IdentityRenewer {
     }
 
     /// Writes the record of a new cluster into the replicated state. Until then it is in a file of the node that formed the cluster.
-    async fn found(&mut self) {
+    async fn publish_initial_ca(&mut self) {
         let founding = match self.files.load_founding() {
-            Ok(Some(record)) if self.authority.consensus().contact().is_leader => record,
+            Ok(Some(record)) if self.ca.consensus().contact().is_leader => record,
             Ok(_none_or_not_now) => return,
-            Err(error) => return self.tell(&error),
+            Err(error) => return self.log_error(&error),
         };
-        match self.authority.write_founding(&founding).await {
+        match self.ca.write_initial(&founding).await {
             Ok(()) => tracing::info!("the cluster has its own CA"),
-            Err(error) => self.tell(&error),
+            Err(error) => self.log_error(&error),
         }
     }
 
-    fn settle_founding(&mut self, stored: &Stored) {
+    fn settle_founding(&mut self, stored: &StoredCa) {
         match self.files.load_founding() {
             Ok(None) => {}
             Ok(Some(_)) => {
                 if let Err(error) = self.files.remove_founding() {
-                    self.tell(&error);
+                    self.log_error(&error);
                 }
                 tracing::debug!(index = stored.index, "the CA record is in the state");
             }
-            Err(error) => self.tell(&error),
+            Err(error) => self.log_error(&error),
         }
     }
 
     /// Trusts the CAs in the record, and no others.
-    fn follow(&mut self, record: &CaRecord) {
-        let (tls, roots, bridges) = (self.authority.tls(), record.roots(), record.bridges());
+    fn update_roots(&mut self, record: &CaRecord) {
+        let (tls, roots, bridges) = (self.ca.tls(), record.roots(), record.bridges());
         let Some(mut material) = tls.material() else { return };
         if material.roots == roots && material.cross_signed == bridges {
             return;
@@ -156,43 +156,43 @@ impl IdentityRenewer {
         // Stored on disk first, so that a restart does not lose the CAs that are in use.
         let kept = self.files.store_roots(&material.roots);
         if let Err(error) = kept {
-            return self.tell(&error);
+            return self.log_error(&error);
         }
         match tls.replace(&material) {
             Ok(()) => {
                 tracing::info!(authorities = material.roots.len(), "the trusted certificate authorities have changed")
             }
-            Err(error) => self.tell(&error),
+            Err(error) => self.log_error(&error),
         }
     }
 
     /// Requests missing sealing keys. Every member needs them: a voter may become the leader, and a learner may be the only node that is left to
     /// continue the cluster.
     async fn collect_keys(&mut self, record: &CaRecord) {
-        let of_secrets = SecretSealer::of(&self.authority).sealing_keys().unwrap_or_default();
-        let lacking = self.authority.lacking_keys(record, of_secrets);
+        let of_secrets = SecretSealer::of(&self.ca).sealing_keys().unwrap_or_default();
+        let lacking = self.ca.lacking_keys(record, of_secrets);
         if lacking.is_empty() {
             return;
         }
-        if self.authority.keys_are_external() {
+        if self.ca.keys_are_external() {
             let keys: Vec<String> = lacking.iter().map(ToString::to_string).collect();
-            return self.say(format!("the file of sealing keys lacks {}; add it", keys.join(", ")));
+            return self.log_once(format!("the file of sealing keys lacks {}; add it", keys.join(", ")));
         }
         // The leader is asked first, because it created the key.
-        let status = self.authority.consensus().status();
+        let status = self.ca.consensus().status();
         let mut others: Vec<_> = status.members.iter().filter(|member| member.peer.id != status.node.id).collect();
         others.sort_by_key(|member| !member.is_leader);
         for id in lacking {
             for other in &others {
-                match self.authority.ask(&other.peer, &MemberRequest::SealingKey { id }).await {
-                    Ok(MemberAnswer::SealingKey(key)) if key.id() == id => match self.authority.add_key(key) {
+                match self.ca.call(&other.peer, &MemberRequest::SealingKey { id }).await {
+                    Ok(MemberResponse::SealingKey(key)) if key.id() == id => match self.ca.add_key(key) {
                         Ok(()) => {
                             tracing::info!(key = %id, from = %other.peer.info.name, "sealing key received");
                             break;
                         }
-                        Err(error) => self.tell(&error),
+                        Err(error) => self.log_error(&error),
                     },
-                    Ok(MemberAnswer::Refused { why }) => tracing::debug!(key = %id, %why, "no sealing key"),
+                    Ok(MemberResponse::Refused { why }) => tracing::debug!(key = %id, %why, "no sealing key"),
                     Ok(_other) => tracing::warn!(key = %id, from = %other.peer.info.name, "another key was sent"),
                     Err(error) => tracing::debug!(key = %id, error = chain(&error), "no sealing key"),
                 }
@@ -201,44 +201,48 @@ impl IdentityRenewer {
     }
 
     async fn renew_if_due(&mut self, record: &CaRecord) {
-        let now_ms = self.authority.now_ms();
-        let Some(own) = self.authority.tls().own_cert() else { return };
+        let now_ms = self.ca.now_ms();
+        let Some(own) = self.ca.tls().own_cert() else { return };
         if Instant::now() < self.retry_at {
             return;
         }
-        let due = is_due(&own, record, RenewalTiming { now_ms, life: self.authority.life(), early: self.early });
-        let due = if due == Due::No && self.lacks_hosts(&own) { Due::Soon } else { due };
-        if due == Due::No {
+        let due = is_due(
+            &own,
+            record,
+            RenewalTiming { now_ms, lifetime: self.ca.cert_lifetime(), jitter_factor: self.jitter_factor },
+        );
+        let due = if due == RenewalDue::No && self.lacks_hosts(&own) { RenewalDue::Soon } else { due };
+        if due == RenewalDue::No {
             return;
         }
         let renewed = match (self.renew(record, &own).await, due) {
             // A certificate that is invalid, or will be soon, does not wait for a leader: there may be none for that reason.
-            (Err(RenewError::Ask(why)), Due::Urgent) => {
+            (Err(RenewError::Call(why)), RenewalDue::Urgent) => {
                 tracing::warn!(
                     error = chain(&why),
                     "no leader renewed this node's certificate in time, so the node issues one for itself"
                 );
                 self.sign_itself(record, &own)
             }
-            (renewed, Due::No | Due::Soon | Due::Urgent) => renewed,
+            (renewed, RenewalDue::No | RenewalDue::Soon | RenewalDue::Urgent) => renewed,
         };
         match renewed {
             Ok(until) => {
                 self.metrics.renewed(true);
-                self.told = None;
-                self.early = jitter();
+                self.last_logged = None;
+                self.jitter_factor = jitter();
                 tracing::info!(valid_until = crate::tls::date(until.not_after_ms), "certificate renewed");
             }
             Err(error) => {
                 self.metrics.renewed(false);
-                self.asked_for.clear();
-                let pause = (self.authority.life() / 20).clamp(RETRY_MIN, RETRY_MAX).mul_f64(jitter());
+                self.requested_hosts.clear();
+                let pause = (self.ca.cert_lifetime() / 20).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX).mul_f64(jitter());
                 self.retry_at = Instant::now() + pause;
                 let text = chain(&error);
-                if self.told.as_ref() != Some(&text) {
+                if self.last_logged.as_ref() != Some(&text) {
                     let message_id = events::CERTIFICATE_NOT_RENEWED;
                     tracing::warn!(message_id, error = text, "the certificate was not renewed; the node tries again");
-                    self.told = Some(text);
+                    self.last_logged = Some(text);
                 }
             }
         }
@@ -247,71 +251,71 @@ impl IdentityRenewer {
     /// Returns whether this node's certificate lacks the addresses that clients use, and a new one can contain them. Leaders before
     /// cluster version 3 write no addresses. A new certificate is requested only once for the same addresses.
     fn lacks_hosts(&mut self, own: &CertInfo) -> bool {
-        let consensus = self.authority.consensus();
+        let consensus = self.ca.consensus();
         // The leader writes the address that it knows for this node, which is the old one until it has learned of a change.
         let Some(member) = consensus.member(consensus.identity().node_id) else { return false };
         let hosts = hosts_of(&member.info);
         let lacks = hosts.iter().any(|host| !own.hosts.contains(host));
         if !lacks
-            || hosts == self.asked_for
+            || hosts == self.requested_hosts
             || consensus.cluster_version().is_ok_and(|version| version < VERSION_OF_SESSIONS)
         {
             return false;
         }
-        self.asked_for = hosts;
+        self.requested_hosts = hosts;
         true
     }
 
     async fn renew(&self, record: &CaRecord, own: &CertInfo) -> Result<Validity, RenewError> {
-        let (key, csr) = ca::request().map_err(RenewError::Request)?;
-        match self.authority.ask_leader(&MemberRequest::Renew { csr }).await {
-            Ok(MemberAnswer::Signed(signed)) => self.take(signed, key.into(), record, own),
-            Ok(_other) => Err(RenewError::Other),
-            Err(error) => Err(RenewError::Ask(error)),
+        let (key, csr) = ca::new_csr().map_err(RenewError::Request)?;
+        match self.ca.call_leader(&MemberRequest::Renew { csr }).await {
+            Ok(MemberResponse::Signed(signed)) => self.install(signed, key.into(), record, own),
+            Ok(_other) => Err(RenewError::WrongCertificate),
+            Err(error) => Err(RenewError::Call(error)),
         }
     }
 
     fn sign_itself(&self, record: &CaRecord, own: &CertInfo) -> Result<Validity, RenewError> {
-        let (key, csr) = ca::request().map_err(RenewError::Request)?;
-        let identity = self.authority.consensus().identity();
-        let signed = self.authority.sign(&csr, identity.node_id, &identity.name).map_err(RenewError::Sign)?;
-        let renewed = self.take(signed, key.into(), record, own)?;
-        if self.authority.now_ms() < own.validity.not_before_ms {
-            self.authority.note_replaced_before_it_was_valid(own.validity);
+        let (key, csr) = ca::new_csr().map_err(RenewError::Request)?;
+        let identity = self.ca.consensus().identity();
+        let signed = self.ca.sign(&csr, identity.node_id, &identity.name).map_err(RenewError::Sign)?;
+        let renewed = self.install(signed, key.into(), record, own)?;
+        if self.ca.now_ms() < own.validity.not_before_ms {
+            self.ca.record_premature(own.validity);
         }
         Ok(renewed)
     }
 
     /// Uses a new certificate if it is for this node and from a CA in the replicated state.
-    fn take(
+    fn install(
         &self,
-        signed: Signed,
+        signed: SignedChain,
         key: rustls::pki_types::PrivateKeyDer<'static>,
         record: &CaRecord,
         own: &CertInfo,
     ) -> Result<Validity, RenewError> {
-        let leaf = signed.chain.first().and_then(|leaf| CertInfo::of(leaf).ok()).ok_or(RenewError::Other)?;
+        let leaf = signed.chain.first().and_then(|leaf| CertInfo::of(leaf).ok()).ok_or(RenewError::WrongCertificate)?;
         let known = record.generations().iter().any(|generation| signed_by(&leaf, &generation.certificate));
         if leaf.certified != own.certified || !known {
-            return Err(RenewError::Other);
+            return Err(RenewError::WrongCertificate);
         }
-        let tls = self.authority.tls();
+        let tls = self.ca.tls();
         let (roots, cross_signed) = (record.roots(), record.bridges());
         let material = Material { chain: signed.chain, key, roots, cross_signed };
         // Used before it is stored, so that a key that does not match never ends up in the files.
-        tls.replace(&material).map_err(RenewError::Use)?;
-        self.files.store(&material).map_err(RenewError::Keep)?;
+        tls.replace(&material).map_err(RenewError::Install)?;
+        self.files.store(&material).map_err(RenewError::Store)?;
         Ok(leaf.validity)
     }
 
-    fn tell(&mut self, error: &(dyn std::error::Error + 'static)) {
-        self.say(chain(error));
+    fn log_error(&mut self, error: &(dyn std::error::Error + 'static)) {
+        self.log_once(chain(error));
     }
 
-    fn say(&mut self, text: String) {
-        if self.told.as_ref() != Some(&text) {
+    fn log_once(&mut self, text: String) {
+        if self.last_logged.as_ref() != Some(&text) {
             tracing::warn!(error = text, "this node's identity");
-            self.told = Some(text);
+            self.last_logged = Some(text);
         }
     }
 }
@@ -320,13 +324,13 @@ fn jitter() -> f64 {
     rand::rng().random_range(JITTER)
 }
 
-fn signed_by(leaf: &CertInfo, authority: &CertificateDer<'_>) -> bool {
-    CertInfo::of(authority).is_ok_and(|authority| leaf.is_signed_by(&authority))
+fn signed_by(leaf: &CertInfo, ca: &CertificateDer<'_>) -> bool {
+    CertInfo::of(ca).is_ok_and(|ca| leaf.is_signed_by(&ca))
 }
 
 /// Whether a certificate must be renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Due {
+enum RenewalDue {
     No,
     Soon,
     /// Less than a tenth of its life is left, it has expired, or it is not valid yet.
@@ -338,38 +342,42 @@ enum Due {
 struct RenewalTiming {
     now_ms: u64,
     /// Configured life of certificates.
-    life: Duration,
+    lifetime: Duration,
     /// How much earlier than necessary to renew, as a factor.
-    early: f64,
+    jitter_factor: f64,
 }
 
-fn is_due(own: &CertInfo, record: &CaRecord, RenewalTiming { now_ms, life, early }: RenewalTiming) -> Due {
+fn is_due(
+    own: &CertInfo,
+    record: &CaRecord,
+    RenewalTiming { now_ms, lifetime, jitter_factor }: RenewalTiming,
+) -> RenewalDue {
     let Validity { not_before_ms, not_after_ms } = own.validity;
     // Leaders of earlier releases date certificates back less. For their certificates, the whole length is the life.
-    let life = ca::life_of(own.validity).max(own.validity.length().min(life));
+    let lifetime = ca::lifetime_of(own.validity).max(own.validity.length().min(lifetime));
     let left = Duration::from_millis(not_after_ms.saturating_sub(now_ms));
-    if left < life / 10 || now_ms < not_before_ms {
-        return Due::Urgent;
+    if left < lifetime / 10 || now_ms < not_before_ms {
+        return RenewalDue::Urgent;
     }
     let rotated = !signed_by(own, &record.active().certificate);
-    let enough = (life / 3).max(LEFT_MIN.min(life / 2));
-    if rotated || left < enough.mul_f64(early) { Due::Soon } else { Due::No }
+    let enough = (lifetime / 3).max(RENEW_MARGIN_MIN.min(lifetime / 2));
+    if rotated || left < enough.mul_f64(jitter_factor) { RenewalDue::Soon } else { RenewalDue::No }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::ca::{Ca, SealingKey, Subject, Term};
+    use crate::cluster::ca::{Ca, IssuePeriod, SealingKey, Subject};
     use crate::tls::MemberId;
 
     const NOW_MS: u64 = 1_800_000_000_000;
-    const LIFE: Duration = Duration::from_secs(72 * 3600);
+    const CERT_LIFETIME: Duration = Duration::from_secs(72 * 3600);
 
-    fn own(ca: &Ca, life: Duration) -> CertInfo {
+    fn own(ca: &Ca, lifetime: Duration) -> CertInfo {
         let subject =
             Subject { member: MemberId { cluster_id: [7; 16], node_id: 1 }, name: "n1".to_owned(), hosts: Vec::new() };
-        let term = Term { now_ms: NOW_MS, life };
-        CertInfo::of(&ca.issue(&ca::request().unwrap().1, &subject, term).unwrap()).unwrap()
+        let term = IssuePeriod { now_ms: NOW_MS, lifetime };
+        CertInfo::of(&ca.issue(&ca::new_csr().unwrap().1, &subject, term).unwrap()).unwrap()
     }
 
     fn record(ca: &Ca) -> CaRecord {
@@ -377,52 +385,75 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_renewed_at_two_thirds_of_its_life_and_at_once_when_it_runs_out() {
+    fn a_certificate_is_renewed_at_two_thirds_of_its_lifetime_and_at_once_when_it_runs_out() {
         let ca = Ca::create([7; 16], NOW_MS).unwrap();
-        let (own, record) = (own(&ca, LIFE), record(&ca));
-        let at = |now_ms: u64, early: f64| is_due(&own, &record, RenewalTiming { now_ms, life: LIFE, early });
+        let (own, record) = (own(&ca, CERT_LIFETIME), record(&ca));
+        let at = |now_ms: u64, jitter_factor: f64| {
+            is_due(&own, &record, RenewalTiming { now_ms, lifetime: CERT_LIFETIME, jitter_factor })
+        };
         let after = |hours: u64| at(NOW_MS + hours * 3_600_000, 1.0);
-        let table =
-            [(0, Due::No), (47, Due::No), (49, Due::Soon), (64, Due::Soon), (65, Due::Urgent), (73, Due::Urgent)];
+        let table = [
+            (0, RenewalDue::No),
+            (47, RenewalDue::No),
+            (49, RenewalDue::Soon),
+            (64, RenewalDue::Soon),
+            (65, RenewalDue::Urgent),
+            (73, RenewalDue::Urgent),
+        ];
         for (hours, expected) in table {
             assert_eq!(after(hours), expected, "after {hours} h");
         }
-        assert_eq!(at(NOW_MS + 47 * 3_600_000, 1.15), Due::Soon, "some come earlier");
-        assert_eq!(at(NOW_MS - 71 * 3_600_000, 1.0), Due::No, "the clock was set back, and it is valid all the same");
-        assert_eq!(at(NOW_MS - 73 * 3_600_000, 1.0), Due::Urgent, "it is not valid yet");
+        assert_eq!(at(NOW_MS + 47 * 3_600_000, 1.15), RenewalDue::Soon, "some come earlier");
+        assert_eq!(
+            at(NOW_MS - 71 * 3_600_000, 1.0),
+            RenewalDue::No,
+            "the clock was set back, and it is valid all the same"
+        );
+        assert_eq!(at(NOW_MS - 73 * 3_600_000, 1.0), RenewalDue::Urgent, "it is not valid yet");
     }
 
     #[test]
-    fn how_long_certificates_last_is_known_of_each_release_and_each_configuration() {
+    fn the_lifetime_is_derived_from_certificates_of_every_release() {
         let ca = Ca::create([7; 16], NOW_MS).unwrap();
-        let (mut own, record) = (own(&ca, LIFE), record(&ca));
-        let after = |own: &CertInfo, hours: u64, life| {
-            is_due(own, &record, RenewalTiming { now_ms: NOW_MS + hours * 3_600_000, life, early: 1.0 })
+        let (mut own, record) = (own(&ca, CERT_LIFETIME), record(&ca));
+        let after = |own: &CertInfo, hours: u64, lifetime| {
+            is_due(own, &record, RenewalTiming { now_ms: NOW_MS + hours * 3_600_000, lifetime, jitter_factor: 1.0 })
         };
         // This node is configured for a longer or shorter life than the leader that signed.
-        assert_eq!([LIFE * 10, LIFE / 10].map(|life| after(&own, 23, life)), [Due::No, Due::No]);
+        assert_eq!(
+            [CERT_LIFETIME * 10, CERT_LIFETIME / 10].map(|lifetime| after(&own, 23, lifetime)),
+            [RenewalDue::No, RenewalDue::No]
+        );
         // Signed the way earlier releases do.
         own.validity.not_before_ms = NOW_MS - 300_000;
-        assert_eq!([47, 49].map(|hours| after(&own, hours, LIFE)), [Due::No, Due::Soon]);
+        assert_eq!([47, 49].map(|hours| after(&own, hours, CERT_LIFETIME)), [RenewalDue::No, RenewalDue::Soon]);
     }
 
     #[test]
-    fn a_life_of_half_a_minute_leaves_time_for_several_tries() {
+    fn a_lifetime_of_half_a_minute_leaves_time_for_several_tries() {
         let ca = Ca::create([7; 16], NOW_MS).unwrap();
-        let life = Duration::from_secs(30);
-        let (own, record) = (own(&ca, life), record(&ca));
-        let after =
-            |seconds: u64| is_due(&own, &record, RenewalTiming { now_ms: NOW_MS + seconds * 1_000, life, early: 1.0 });
+        let lifetime = Duration::from_secs(30);
+        let (own, record) = (own(&ca, lifetime), record(&ca));
+        let after = |seconds: u64| {
+            is_due(&own, &record, RenewalTiming { now_ms: NOW_MS + seconds * 1_000, lifetime, jitter_factor: 1.0 })
+        };
         assert_eq!(
             [10, 19, 21, 26, 28, 31].map(after),
-            [Due::No, Due::No, Due::Soon, Due::Soon, Due::Urgent, Due::Urgent]
+            [
+                RenewalDue::No,
+                RenewalDue::No,
+                RenewalDue::Soon,
+                RenewalDue::Soon,
+                RenewalDue::Urgent,
+                RenewalDue::Urgent
+            ]
         );
     }
 
     #[test]
-    fn a_certificate_of_an_authority_that_signs_no_more_is_replaced_at_once() {
+    fn a_certificate_of_a_ca_that_signs_no_more_is_replaced_at_once() {
         let (old, new) = (Ca::create([7; 16], NOW_MS).unwrap(), Ca::create([7; 16], NOW_MS).unwrap());
-        let now = RenewalTiming { now_ms: NOW_MS, life: LIFE, early: 1.0 };
-        assert_eq!(is_due(&own(&old, LIFE), &record(&new), now), Due::Soon);
+        let now = RenewalTiming { now_ms: NOW_MS, lifetime: CERT_LIFETIME, jitter_factor: 1.0 };
+        assert_eq!(is_due(&own(&old, CERT_LIFETIME), &record(&new), now), RenewalDue::Soon);
     }
 }

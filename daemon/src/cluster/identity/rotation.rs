@@ -1,18 +1,18 @@
 //! Rotates the CA. First all members trust the new one, then all use it, and then the old one is removed. Each step waits for every
 //! member, and reports the members that it waits for.
 
-use super::authority::{Authority, AuthorityError, Stored};
-use super::message::{MemberAnswer, MemberRequest, Shown, Waiting};
+use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa};
+use super::message::{MemberRequest, MemberResponse, PendingMember, TrustState};
 use crate::cluster::ca::{CaRecord, Generation, Stage};
 use crate::telemetry::chain;
 use crate::tls::{CertInfo, fingerprint};
 
 /// A member's certificate data, or the reason why it did not report them.
 #[derive(Debug, Clone)]
-struct Seen {
+struct MemberTrust {
     node_id: u64,
     name: String,
-    shown: Result<Shown, String>,
+    state: Result<TrustState, String>,
 }
 
 /// The next step of a rotation.
@@ -21,99 +21,105 @@ enum Step {
     /// No rotation is under way.
     Nothing,
     /// Wait, because these members are not ready.
-    Wait(Vec<Waiting>),
+    Wait(Vec<PendingMember>),
     /// All members trust the next CA and every member can sign with it, so it becomes the active one.
     Activate,
     /// No member uses the retiring CA, so it is removed.
-    Forget,
+    RemoveOld,
     /// No member has the key of the next CA, which was lost with the leader that created it. The rotation is aborted.
-    GiveUp,
+    Abort,
 }
 
-impl Authority {
+impl ClusterCa {
     /// Performs the next step of a rotation, if one is under way. Only the leader calls this.
-    pub async fn advance_rotation(&self) -> Result<(), AuthorityError> {
-        let Some(Stored { record, index }) = self.stored()? else { return Ok(()) };
+    pub async fn advance_rotation(&self) -> Result<(), ClusterCaError> {
+        let Some(StoredCa { record, index }) = self.stored()? else { return Ok(()) };
         if record.is_settled() {
-            self.note_waiting(Vec::new());
+            self.set_waiting(Vec::new());
             return Ok(());
         }
-        let step = next_step(&record, &self.look_at_members().await);
+        let step = next_step(&record, &self.poll_members().await);
         let (changed, what) = match step {
             Step::Nothing => return Ok(()),
             Step::Wait(waiting) => {
-                self.note_waiting(waiting);
+                self.set_waiting(waiting);
                 return Ok(());
             }
             Step::Activate => (record.with_next_active()?, "the new certificate authority now signs certificates"),
-            Step::Forget => {
-                (record.settled(), "the old certificate authority is no longer trusted: the rotation is complete")
-            }
-            Step::GiveUp => {
-                (record.settled(), "no member has the key of the new certificate authority: the rotation was cancelled")
-            }
+            Step::RemoveOld => (
+                record.with_active_only(),
+                "the old certificate authority is no longer trusted: the rotation is complete",
+            ),
+            Step::Abort => (
+                record.with_active_only(),
+                "no member has the key of the new certificate authority: the rotation was cancelled",
+            ),
         };
-        self.note_waiting(Vec::new());
+        self.set_waiting(Vec::new());
         self.write(&changed, index).await?;
         tracing::info!(authority = changed.active().number, "{what}");
         Ok(())
     }
 
-    async fn look_at_members(&self) -> Vec<Seen> {
+    async fn poll_members(&self) -> Vec<MemberTrust> {
         let members = self.consensus().status().members;
-        let asked = members.iter().map(|member| async {
-            let shown = match self.ask(&member.peer, &MemberRequest::Show).await {
-                Ok(MemberAnswer::Shown(shown)) => Ok(shown),
-                Ok(MemberAnswer::Refused { why }) => Err(why),
+        let requested = members.iter().map(|member| async {
+            let state = match self.call(&member.peer, &MemberRequest::GetTrustState).await {
+                Ok(MemberResponse::TrustState(state)) => Ok(state),
+                Ok(MemberResponse::Refused { why }) => Err(why),
                 Ok(other) => Err(format!("it answered {other:?}")),
                 Err(error) => Err(chain(&error)),
             };
             let (node_id, name) = (member.peer.id, member.peer.info.name.clone());
-            Seen { node_id, name, shown }
+            MemberTrust { node_id, name, state }
         });
-        futures_util::future::join_all(asked).await
+        futures_util::future::join_all(requested).await
     }
 }
 
-fn next_step(record: &CaRecord, members: &[Seen]) -> Step {
-    if let Some(next) = record.of(Stage::Next) {
-        let heard = members.iter().all(|seen| seen.shown.is_ok());
+fn next_step(record: &CaRecord, members: &[MemberTrust]) -> Step {
+    if let Some(next) = record.in_stage(Stage::Next) {
+        let heard = members.iter().all(|seen| seen.state.is_ok());
         let held = members.iter().any(|seen| seen.has_key_of(next));
         if heard && !held {
-            return Step::GiveUp;
+            return Step::Abort;
         }
-        return due_when_all(members, |seen, shown| seen.lacks_for(shown, next), Step::Activate);
+        return step_if_all_ready(members, |seen, shown| seen.missing_step(shown, next), Step::Activate);
     }
-    if record.of(Stage::Retiring).is_some() {
-        return due_when_all(members, |_, shown| still_uses_other_than(shown, record.active()), Step::Forget);
+    if record.in_stage(Stage::Retiring).is_some() {
+        return step_if_all_ready(members, |_, shown| still_uses_other_than(shown, record.active()), Step::RemoveOld);
     }
     Step::Nothing
 }
 
-fn due_when_all(members: &[Seen], lacks: impl Fn(&Seen, &Shown) -> Option<String>, step: Step) -> Step {
+fn step_if_all_ready(
+    members: &[MemberTrust],
+    lacks: impl Fn(&MemberTrust, &TrustState) -> Option<String>,
+    step: Step,
+) -> Step {
     let waiting = members.iter().filter_map(|seen| {
-        let why = match &seen.shown {
+        let why = match &seen.state {
             Ok(shown) => lacks(seen, shown)?,
             Err(why) => format!("it does not answer: {why}"),
         };
-        Some(Waiting { node_id: seen.node_id, name: seen.name.clone(), why })
+        Some(PendingMember { node_id: seen.node_id, name: seen.name.clone(), why })
     });
-    let waiting: Vec<Waiting> = waiting.collect();
+    let waiting: Vec<PendingMember> = waiting.collect();
     if waiting.is_empty() { step } else { Step::Wait(waiting) }
 }
 
-fn still_uses_other_than(shown: &Shown, active: &Generation) -> Option<String> {
+fn still_uses_other_than(shown: &TrustState, active: &Generation) -> Option<String> {
     let key = CertInfo::of(&active.certificate).ok().and_then(|facts| facts.key_id);
     (key.as_deref() != Some(shown.issuer.as_slice()))
         .then(|| format!("its certificate is not from CA {} yet", active.number))
 }
 
-impl Seen {
+impl MemberTrust {
     fn has_key_of(&self, generation: &Generation) -> bool {
-        self.shown.as_ref().is_ok_and(|shown| shown.sealing_keys.contains(&generation.sealing_key))
+        self.state.as_ref().is_ok_and(|shown| shown.sealing_keys.contains(&generation.sealing_key))
     }
 
-    fn lacks_for(&self, shown: &Shown, next: &Generation) -> Option<String> {
+    fn missing_step(&self, shown: &TrustState, next: &Generation) -> Option<String> {
         if !shown.roots.contains(&fingerprint(&next.certificate)) {
             return Some(format!("it does not trust CA {} yet", next.number));
         }
@@ -143,19 +149,19 @@ mod tests {
     }
 
     /// Returns a member that trusts the CAs in `record`, and has a certificate of generation `issuer` and these sealing keys.
-    fn seen(node_id: u64, record: &CaRecord, issuer: usize, keys: &[&SealingKey]) -> Seen {
+    fn seen(node_id: u64, record: &CaRecord, issuer: usize, keys: &[&SealingKey]) -> MemberTrust {
         let key_id = CertInfo::of(&record.generations()[issuer].certificate).unwrap().key_id.unwrap();
-        let shown = Shown {
+        let shown = TrustState {
             issuer: key_id,
             not_after_ms: 0,
             roots: record.roots().iter().map(fingerprint).collect(),
             sealing_keys: keys.iter().map(|key| key.id()).collect(),
         };
-        Seen { node_id, name: format!("n{node_id}"), shown: Ok(shown) }
+        MemberTrust { node_id, name: format!("n{node_id}"), state: Ok(shown) }
     }
 
-    fn silent(node_id: u64) -> Seen {
-        Seen { node_id, name: format!("n{node_id}"), shown: Err("it is down".to_owned()) }
+    fn silent(node_id: u64) -> MemberTrust {
+        MemberTrust { node_id, name: format!("n{node_id}"), state: Err("it is down".to_owned()) }
     }
 
     fn waits_for(step: &Step) -> Vec<(u64, &str)> {
@@ -166,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_authority_signs_when_all_trust_it_and_can_sign_with_it() {
+    fn the_next_ca_signs_when_all_trust_it_and_can_sign_with_it() {
         let Rotation { first, both, old, new } = rotation();
         assert_eq!(next_step(&first, &[seen(1, &first, 0, &[&old])]), Step::Nothing);
         let leader = || seen(1, &both, 0, &[&old, &new]);
@@ -180,21 +186,21 @@ mod tests {
     }
 
     #[test]
-    fn the_old_authority_is_removed_when_no_member_uses_its_certificates() {
+    fn the_old_ca_is_removed_when_no_member_uses_its_certificates() {
         let Rotation { both, old, new, .. } = rotation();
         let turned = both.with_next_active().unwrap();
         let (uses_old, uses_new) = (seen(2, &turned, 0, &[&old, &new]), seen(1, &turned, 1, &[&new]));
         let step = next_step(&turned, &[uses_new.clone(), uses_old]);
         assert_eq!(waits_for(&step), [(2, "its certificate is not from CA 2 yet")]);
         assert_eq!(waits_for(&next_step(&turned, &[uses_new.clone(), silent(2)])).len(), 1);
-        assert_eq!(next_step(&turned, &[uses_new]), Step::Forget);
+        assert_eq!(next_step(&turned, &[uses_new]), Step::RemoveOld);
     }
 
     #[test]
-    fn an_authority_without_its_key_is_given_up_only_if_all_members_confirm_it() {
+    fn a_ca_without_its_key_is_given_up_only_if_all_members_confirm_it() {
         let Rotation { both, old, .. } = rotation();
         let without = |id| seen(id, &both, 0, &[&old]);
-        assert_eq!(next_step(&both, &[without(2), without(3)]), Step::GiveUp);
+        assert_eq!(next_step(&both, &[without(2), without(3)]), Step::Abort);
         assert!(matches!(next_step(&both, &[without(2), silent(1)]), Step::Wait(_)), "node 1 may hold it");
     }
 }

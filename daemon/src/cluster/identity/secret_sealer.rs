@@ -3,7 +3,7 @@
 //! With these two levels, a new sealing key changes one small record instead of every secret. Each new sealing key also adds a
 //! new data key, so a stolen old sealing key cannot open secrets that are sealed later.
 
-use super::authority::{Authority, AuthorityError, Stored};
+use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa};
 use crate::cluster::ca::{SealingError, SealingKey, SealingKeyId};
 use konsul_state::{DecodeError, Reader, View, WriteRecord, Writer, decode_versioned, encode_versioned, fields};
 
@@ -31,16 +31,16 @@ struct DataKeys {
 
 /// Seals and opens secrets. Cheap to clone.
 #[derive(Clone)]
-pub struct SecretSealer(Authority);
+pub struct SecretSealer(ClusterCa);
 
 impl SecretSealer {
     /// Creates the sealer of a cluster that has its own CA.
-    pub fn of(authority: &Authority) -> SecretSealer {
-        SecretSealer(authority.clone())
+    pub fn of(ca: &ClusterCa) -> SecretSealer {
+        SecretSealer(ca.clone())
     }
 
     /// Seals a secret. The same `purpose` is required to open it.
-    pub async fn seal(&self, secret: &[u8], purpose: &[u8]) -> Result<Vec<u8>, AuthorityError> {
+    pub async fn seal(&self, secret: &[u8], purpose: &[u8]) -> Result<Vec<u8>, ClusterCaError> {
         for _ in 0..TRIES_MAX {
             let known = self.read()?;
             if let Some(newest) = known.keys.last() {
@@ -50,15 +50,15 @@ impl SecretSealer {
                 return Ok(sealed.into_vec());
             }
             match self.renew(&known).await {
-                Ok(()) | Err(AuthorityError::Raced) => {}
+                Ok(()) | Err(ClusterCaError::Raced) => {}
                 Err(error) => return Err(error),
             }
         }
-        Err(AuthorityError::Raced)
+        Err(ClusterCaError::Raced)
     }
 
     /// Opens the result of [`SecretSealer::seal`].
-    pub fn open(&self, sealed: &[u8], purpose: &[u8]) -> Result<Vec<u8>, AuthorityError> {
+    pub fn open(&self, sealed: &[u8], purpose: &[u8]) -> Result<Vec<u8>, ClusterCaError> {
         self.open_with(&self.read()?, self.cluster_id(), sealed, purpose)
     }
 
@@ -68,7 +68,7 @@ impl SecretSealer {
         (archive, cluster_id): (&View, [u8; 16]),
         sealed: &[u8],
         purpose: &[u8],
-    ) -> Result<Vec<u8>, AuthorityError> {
+    ) -> Result<Vec<u8>, ClusterCaError> {
         self.open_with(&read(archive)?, cluster_id, sealed, purpose)
     }
 
@@ -78,29 +78,29 @@ impl SecretSealer {
         cluster_id: [u8; 16],
         sealed: &[u8],
         purpose: &[u8],
-    ) -> Result<Vec<u8>, AuthorityError> {
+    ) -> Result<Vec<u8>, ClusterCaError> {
         let mut from = Reader::new(sealed);
         let number = from.u64("data key number")?;
         let key = known.keys.iter().find(|key| key.number == number);
-        let key = self.open_key(key.ok_or(AuthorityError::NoDataKey { number })?, cluster_id)?;
+        let key = self.open_key(key.ok_or(ClusterCaError::NoDataKey { number })?, cluster_id)?;
         Ok(key.unseal(from.rest(), purpose)?)
     }
 
     /// Returns the ids of the sealing keys that the data keys are sealed with. Members need them.
-    pub(super) fn sealing_keys(&self) -> Result<Vec<SealingKeyId>, AuthorityError> {
+    pub(super) fn sealing_keys(&self) -> Result<Vec<SealingKeyId>, ClusterCaError> {
         Ok(self.read()?.keys.iter().map(|key| key.sealing_key).collect())
     }
 
     /// Seals the data keys again after the CA's sealing key has changed. Runs on the leader.
-    pub async fn follow(&self) -> Result<(), AuthorityError> {
-        let Some(Stored { record, .. }) = self.0.stored()? else { return Ok(()) };
+    pub async fn reseal_if_rotated(&self) -> Result<(), ClusterCaError> {
+        let Some(StoredCa { record, .. }) = self.0.stored()? else { return Ok(()) };
         let known = self.read()?;
         let Some(newest) = known.keys.last().filter(|key| key.sealing_key != record.active().sealing_key) else {
             return Ok(());
         };
         match self.renew(&known).await {
             // The state was restored from a cluster whose sealing key is lost. The old secrets can no longer be decrypted.
-            Err(AuthorityError::NoSealingKey { id, .. })
+            Err(ClusterCaError::NoSealingKey { id, .. })
                 if record.generations().iter().all(|generation| generation.sealing_key != id) =>
             {
                 tracing::warn!(key = %id, "a sealing key is lost, so the secrets of existing access tokens cannot be \
@@ -113,12 +113,14 @@ impl SecretSealer {
     }
 
     /// Seals the data keys with the current sealing key, and adds a new one.
-    async fn renew(&self, known: &DataKeys) -> Result<(), AuthorityError> {
+    async fn renew(&self, known: &DataKeys) -> Result<(), ClusterCaError> {
         let under = self.active_sealing_key()?;
         let mut keys = Vec::new();
         for key in &known.keys {
-            let sealed = under
-                .seal(&self.open_key(key, self.cluster_id())?.to_bytes(), &bound_to(self.cluster_id(), key.number))?;
+            let sealed = under.seal(
+                &self.open_key(key, self.cluster_id())?.to_bytes(),
+                &associated_data(self.cluster_id(), key.number),
+            )?;
             keys.push(DataKey { number: key.number, sealing_key: under.id(), sealed });
         }
         keys.push(self.new_key(known.keys.last().map_or(0, |key| key.number) + 1, &under)?);
@@ -126,17 +128,18 @@ impl SecretSealer {
     }
 
     fn new_key(&self, number: u64, under: &SealingKey) -> Result<DataKey, SealingError> {
-        let sealed = under.seal(&SealingKey::create()?.to_bytes(), &bound_to(self.cluster_id(), number))?;
+        let sealed = under.seal(&SealingKey::create()?.to_bytes(), &associated_data(self.cluster_id(), number))?;
         Ok(DataKey { number, sealing_key: under.id(), sealed })
     }
 
-    fn active_sealing_key(&self) -> Result<SealingKey, AuthorityError> {
-        let Stored { record, .. } = self.0.stored()?.ok_or(AuthorityError::None)?;
+    fn active_sealing_key(&self) -> Result<SealingKey, ClusterCaError> {
+        let StoredCa { record, .. } = self.0.stored()?.ok_or(ClusterCaError::NoCa)?;
         self.0.sealing_key(record.active().sealing_key)
     }
 
-    fn open_key(&self, key: &DataKey, cluster_id: [u8; 16]) -> Result<SealingKey, AuthorityError> {
-        let opened = self.0.sealing_key(key.sealing_key)?.unseal(&key.sealed, &bound_to(cluster_id, key.number))?;
+    fn open_key(&self, key: &DataKey, cluster_id: [u8; 16]) -> Result<SealingKey, ClusterCaError> {
+        let opened =
+            self.0.sealing_key(key.sealing_key)?.unseal(&key.sealed, &associated_data(cluster_id, key.number))?;
         let bytes = opened.try_into().map_err(|_| DecodeError::Invalid { what: "data key" })?;
         Ok(SealingKey::from_bytes(bytes))
     }
@@ -145,15 +148,15 @@ impl SecretSealer {
         self.0.consensus().identity().cluster_id
     }
 
-    fn read(&self) -> Result<DataKeys, AuthorityError> {
+    fn read(&self) -> Result<DataKeys, ClusterCaError> {
         read(&self.0.consensus().state().view()?)
     }
 
-    async fn write(&self, keys: Vec<DataKey>, index: u64) -> Result<(), AuthorityError> {
+    async fn write(&self, keys: Vec<DataKey>, index: u64) -> Result<(), ClusterCaError> {
         let value = encode_versioned(VERSION, &keys);
         let written = self.0.consensus().propose(&WriteRecord { key: KEY.as_bytes(), value: &value, index }).await?;
         if !written.outcome {
-            return Err(AuthorityError::Raced);
+            return Err(ClusterCaError::Raced);
         }
         // Wait until this node has applied the change, because the next call reads the record from its state.
         self.0.consensus().watches().applied_at_least(written.index).await;
@@ -162,11 +165,11 @@ impl SecretSealer {
 }
 
 /// Binds a data key to its cluster: it cannot be opened for another one.
-fn bound_to(cluster_id: [u8; 16], number: u64) -> Vec<u8> {
+fn associated_data(cluster_id: [u8; 16], number: u64) -> Vec<u8> {
     [b"konsul data key v1".as_slice(), &cluster_id, &number.to_le_bytes()].concat()
 }
 
-fn read(view: &View) -> Result<DataKeys, AuthorityError> {
+fn read(view: &View) -> Result<DataKeys, ClusterCaError> {
     let Some((value, index)) = view.record(KEY.as_bytes())? else { return Ok(DataKeys::default()) };
     Ok(DataKeys { keys: decode(value)?, index: index.get() })
 }
@@ -183,7 +186,7 @@ mod tests {
     use crate::mangled::survive;
 
     #[test]
-    fn records_survive_the_log_and_the_first_version_is_read_for_ever() {
+    fn records_round_trip_and_version_1_stays_readable() {
         let key = |number| DataKey { number, sealing_key: SealingKeyId([5; 8]), sealed: vec![6; 3] };
         let all = vec![key(1), key(2)];
         assert_eq!(decode(&encode_versioned(VERSION, &all)), Ok(all.clone()));

@@ -1,19 +1,19 @@
 //! Determines which discovery methods are completely configured, and which of them are used.
 
-use super::{Check, Key, keys};
+use super::{Key, Validator, keys};
 use crate::cluster::discovery::{AwsConfig, AwsEnvironment, DiscoveryConfig, DnsConfig, Method};
 
 /// Keys that only have an effect together with another key.
-const NEEDS: [(&Key, &Key); 4] = [
+const KEY_DEPENDENCIES: [(&Key, &Key); 4] = [
     (&keys::DISCOVERY_DNS_PORT.key, &keys::DISCOVERY_DNS_DOMAIN.key),
     (&keys::DISCOVERY_AWS_REGION.key, &keys::DISCOVERY_AWS_TAG_KEY.key),
     (&keys::DISCOVERY_AWS_TAG_VALUE.key, &keys::DISCOVERY_AWS_TAG_KEY.key),
     (&keys::DISCOVERY_AWS_ENDPOINT.key, &keys::DISCOVERY_AWS_TAG_KEY.key),
 ];
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn discovery(&mut self) -> DiscoveryConfig {
-        for (key, needed) in NEEDS {
+        for (key, needed) in KEY_DEPENDENCIES {
             if self.settings.value(key).is_some() && self.settings.value(needed).is_none() {
                 self.refuse(key, format!("`{}` is set without `{}`; set both or neither", key.path, needed.path));
             }

@@ -1,20 +1,20 @@
 //! Validates the section `dns`.
 
-use super::super::listen::exclude_each_other;
+use super::super::listen::conflict;
 use super::super::settings::Origin;
-use super::{Check, Typed, keys};
+use super::{Typed, Validator, keys};
 use crate::dns::{DnsConfig, DnsOverrides, RecordRules, Recursion, TcpLimits, UdpLimits};
 use crate::http::HttpConfig;
 use konsul_api::time::millis;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-impl Check<'_> {
-    pub(super) fn names(&mut self, http: &HttpConfig, peer: Option<SocketAddr>, node: &str) -> DnsConfig {
+impl Validator<'_> {
+    pub(super) fn dns_section(&mut self, http: &HttpConfig, peer: Option<SocketAddr>, node: &str) -> DnsConfig {
         let mut listen = self.get(&keys::DNS_LISTEN);
         let is_listen_default = self.settings.origin(&keys::DNS_LISTEN) == Origin::Default;
         let others = || http.listen.iter().chain(&peer);
-        let clash = |address: &SocketAddr| others().any(|other| exclude_each_other(*address, *other));
+        let clash = |address: &SocketAddr| others().any(|other| conflict(*address, *other));
         if is_listen_default {
             // An older configuration may use the default DNS port for something else. The node then starts without DNS there.
             listen.retain(|address| !clash(address));
@@ -59,7 +59,7 @@ impl Check<'_> {
     fn recursion(&mut self, listen: &[SocketAddr]) -> Option<Recursion> {
         let servers = self.get(&keys::DNS_RECURSORS);
         let is_own = |server: &&SocketAddr| {
-            listen.iter().any(|own| own == *server || (server.ip().is_loopback() && exclude_each_other(*own, **server)))
+            listen.iter().any(|own| own == *server || (server.ip().is_loopback() && conflict(*own, **server)))
         };
         if let Some(server) = servers.iter().find(is_own) {
             let text =

@@ -1,14 +1,14 @@
 //! Checks whether a node can listen on all of its addresses at the same time.
 
-use super::super::listen::{exclude_each_other, is_ipv6_only};
-use super::{Check, keys};
+use super::super::listen::{conflict, is_ipv6_only};
+use super::{Validator, keys};
 use std::net::SocketAddr;
 
-impl Check<'_> {
+impl Validator<'_> {
     /// Checks the addresses. `peer` is `None` if the node opens no port for other nodes.
     pub(super) fn listeners(&mut self, http: &[SocketAddr], peer: Option<SocketAddr>) {
         for (at, address) in http.iter().enumerate() {
-            if let Some(other) = http[..at].iter().find(|other| exclude_each_other(**other, *address)) {
+            if let Some(other) = http[..at].iter().find(|other| conflict(**other, *address)) {
                 let why = if other == address { "they are the same" } else { "the one includes the other" };
                 let text = format!("`http.listen` contains {other} and {address}: {why}; remove one of them");
                 self.refuse(&keys::HTTP_LISTEN, text);
@@ -23,7 +23,7 @@ impl Check<'_> {
         let clash = |address: &&SocketAddr| {
             let same_port = address.port() == peer.port() && peer.port() != 0;
             let by_ipv4 = takes_ipv4(**address, http) && peer.is_ipv4() || takes_ipv4(peer, &[]) && address.is_ipv4();
-            exclude_each_other(**address, peer) || same_port && by_ipv4
+            conflict(**address, peer) || same_port && by_ipv4
         };
         if let Some(address) = http.iter().find(clash) {
             let text = format!(

@@ -18,7 +18,7 @@ pub(super) fn reply_of(message: &[u8], question: &Query) -> Option<Reply> {
         Record::new(owner, full.ttl, full.data.clone())
     };
     let mut glue: HashMap<&Name, Vec<Record>> = HashMap::new();
-    let mut notes = Vec::new();
+    let mut optional = Vec::new();
     let targets = message.answers.iter().chain(&message.authorities).filter_map(target);
     glue.extend(targets.map(|target| (target, Vec::new())));
     for full in &message.additionals {
@@ -26,7 +26,7 @@ pub(super) fn reply_of(message: &[u8], question: &Query) -> Option<Reply> {
         match glue.get_mut(&full.name).filter(|_| !matches!(full.data, RData::TXT(_))) {
             Some(addresses) if addresses.contains(&record) => {}
             Some(addresses) => addresses.push(record),
-            None => notes.push(record),
+            None => optional.push(record),
         }
     }
     let entries = |section: &[Full]| {
@@ -49,7 +49,7 @@ pub(super) fn reply_of(message: &[u8], question: &Query) -> Option<Reply> {
         offers_recursion: message.metadata.recursion_available,
         entries: entries(&message.answers)?,
         authority: entries(&message.authorities)?,
-        notes,
+        optional,
         ..Reply::of(message.metadata.response_code)
     })
 }

@@ -61,58 +61,58 @@ fn source(state: u64) -> Source {
 /// An agent whose clients ask for one name.
 struct Agent {
     store: AnswerStore,
-    moment: Moment,
+    status: UpstreamStatus,
 }
 
 impl Agent {
     fn new() -> Agent {
-        let moment = Moment {
+        let status = UpstreamStatus {
             now: Instant::now(),
             reach: Reach::Leader,
             have_all_failed: false,
             silence: Some(Duration::ZERO),
-            rights: 0,
+            acl_version: 0,
         };
-        Agent { store: AnswerStore::new(UDP, None), moment }
+        Agent { store: AnswerStore::new(UDP, None), status }
     }
 
     fn count(&mut self, name: &str) -> bool {
-        self.store.count(&request(name), &query(name), &self.moment)
+        self.store.record_query(&request(name), &query(name), &self.status)
     }
 
     /// Returns the state of the reply for which the agent needs no server.
     fn ask(&mut self) -> Option<u64> {
         self.count(WEB);
-        self.store.reply(&request(WEB), false, &self.moment).map(state_of)
+        self.store.reply(&request(WEB), false, &self.status).map(state_of)
     }
 
     fn forward(&mut self, source: Source) -> Option<u64> {
         self.count(WEB);
         let message = written(&answer(source.state.get()), UDP);
-        let forwarded = Forwarded { message, source: Some(source), rights: self.moment.rights };
-        self.store.newest(&request(WEB), false, forwarded, &self.moment).map(state_of)
+        let forwarded = Forwarded { message, source: Some(source), acl_version: self.status.acl_version };
+        self.store.newest(&request(WEB), false, forwarded, &self.status).map(state_of)
     }
 
     fn learn(&mut self, source: Source) {
         self.count(WEB);
         self.store.entries.get_mut(&request(WEB).question).unwrap().is_requested = true;
-        self.store.learn(&request(WEB).question, Some(answer(source.state.get())), Some(source), &self.moment);
+        self.store.store_answer(&request(WEB).question, Some(answer(source.state.get())), Some(source), &self.status);
     }
 
     /// Lets time pass in which no server with a leader answers.
     fn wait(&mut self, reach: Reach, time: Duration) {
-        let silence = self.moment.silence.map(|silence| silence + time);
-        self.moment = Moment {
-            now: self.moment.now + time,
+        let silence = self.status.silence.map(|silence| silence + time);
+        self.status = UpstreamStatus {
+            now: self.status.now + time,
             reach,
             have_all_failed: reach == Reach::NoServer,
             silence,
-            ..self.moment
+            ..self.status
         };
     }
 
     fn lose_servers(&mut self) {
-        self.store.end(&self.moment);
+        self.store.unsubscribe(&self.status);
         self.wait(Reach::NoServer, 6 * SECOND);
     }
 }
@@ -123,12 +123,17 @@ fn an_outage_brings_back_no_earlier_answer() {
         let mut agent = Agent::new();
         assert_eq!(agent.forward(source(1)), Some(1));
         agent.learn(source(2));
-        agent.store.learn(&request(WEB).question, last.map(answer), Some(source(last.unwrap_or(3))), &agent.moment);
+        agent.store.store_answer(
+            &request(WEB).question,
+            last.map(answer),
+            Some(source(last.unwrap_or(3))),
+            &agent.status,
+        );
         assert_eq!(agent.ask(), last);
         agent.lose_servers();
         assert_eq!(agent.ask(), expected, "{last:?}");
-        agent.wait(Reach::NoServer, UNUSED_MAX);
-        assert!(agent.store.begin(&agent.moment).0.is_empty());
+        agent.wait(Reach::NoServer, IDLE_TIMEOUT);
+        assert!(agent.store.subscribe(&agent.status).0.is_empty());
         assert_eq!(agent.ask(), expected, "{last:?}, no longer followed");
     }
 }
@@ -142,20 +147,20 @@ fn an_answer_that_is_not_followed_is_only_used_when_all_servers_have_failed() {
             agent.learn(source(1));
         }
         agent.lose_servers();
-        agent.moment.have_all_failed = false;
+        agent.status.have_all_failed = false;
         assert_eq!(agent.ask().is_some(), is_followed);
-        assert_eq!(agent.store.last_reply(&request(WEB), false, &agent.moment).is_some(), is_followed);
-        agent.moment.have_all_failed = true;
+        assert_eq!(agent.store.last_reply(&request(WEB), false, &agent.status).is_some(), is_followed);
+        agent.status.have_all_failed = true;
         assert_eq!(agent.ask(), Some(1));
     }
 }
 
 #[test]
 fn an_unused_answer_expires_while_the_cluster_works() {
-    for (unused, expected) in [(UNUSED_MAX / 2, Some(1)), (UNUSED_MAX, None)] {
+    for (unused, expected) in [(IDLE_TIMEOUT / 2, Some(1)), (IDLE_TIMEOUT, None)] {
         let mut agent = Agent::new();
         agent.forward(source(1));
-        agent.moment.now += unused;
+        agent.status.now += unused;
         agent.lose_servers();
         assert_eq!([agent.ask(), agent.ask()], [expected; 2]);
     }
@@ -176,22 +181,22 @@ fn a_server_without_a_leader_is_asked_and_wins_unless_it_is_behind() {
 fn an_answer_is_used_for_a_short_time_while_the_questions_are_sent_again() {
     let mut agent = Agent::new();
     agent.learn(source(1));
-    agent.store.end(&agent.moment);
+    agent.store.unsubscribe(&agent.status);
     assert_eq!(agent.ask(), Some(1));
-    agent.wait(Reach::Leader, BRIDGED_MAX);
-    agent.store.end(&agent.moment);
+    agent.wait(Reach::Leader, RESUBSCRIBE_WINDOW);
+    agent.store.unsubscribe(&agent.status);
     assert_eq!(agent.ask(), None, "a second attempt does not prolong it");
 }
 
 #[test]
-fn a_server_that_was_behind_has_the_last_word_when_it_has_caught_up() {
+fn the_answer_of_a_lagging_server_applies_once_it_has_caught_up() {
     let mut agent = Agent::new();
     agent.forward(source(7));
     agent.learn(source(6));
-    agent.store.confirm(source(6), &agent.moment);
+    agent.store.confirm(source(6), &agent.status);
     assert_eq!(agent.ask(), Some(7));
     // The answer has changed back, so the server does not send it again.
-    agent.store.confirm(source(8), &agent.moment);
+    agent.store.confirm(source(8), &agent.status);
     assert_eq!(agent.ask(), Some(6));
 }
 
@@ -208,7 +213,7 @@ fn max_stale_counts_from_the_leader() {
     // A followed answer is as old as the last sign of a leader.
     let mut agent = Agent::new();
     agent.learn(limited);
-    agent.moment.now += 100 * SECOND;
+    agent.status.now += 100 * SECOND;
     agent.wait(Reach::NoLeader, 10 * SECOND);
     assert_eq!(agent.ask(), Some(1));
     agent.lose_servers();
@@ -218,12 +223,12 @@ fn max_stale_counts_from_the_leader() {
 }
 
 #[test]
-fn an_answer_from_before_a_loss_of_rights_is_not_used() {
+fn an_answer_from_before_a_loss_of_permissions_is_not_used() {
     let mut agent = Agent::new();
     agent.learn(source(1));
     assert_eq!(agent.ask(), Some(1));
-    agent.moment.rights += 1;
-    assert!(agent.count(WEB) && agent.store.is_outdated(&agent.moment));
+    agent.status.acl_version += 1;
+    assert!(agent.count(WEB) && agent.store.is_outdated(&agent.status));
     assert_eq!(agent.ask(), None);
     agent.lose_servers();
     assert_eq!(agent.ask(), None);
@@ -233,20 +238,20 @@ fn an_answer_from_before_a_loss_of_rights_is_not_used() {
 fn only_repeated_questions_are_followed_and_new_ones_replace_the_oldest() {
     let mut agent = Agent::new();
     for number in 0..QUESTIONS_MAX {
-        agent.moment.now += SECOND / 100;
+        agent.status.now += SECOND / 100;
         let name = format!("n{number}.service.consul.");
         assert_eq!([(); 3].map(|()| agent.count(&name)), [false, true, false]);
     }
     assert!(!(0..ENTRIES_MAX).any(|number| agent.count(&format!("once{number}.service.consul."))));
     assert_eq!([(); 2].map(|()| agent.count("near.Query.consul.")), [false; 2]);
-    agent.moment.now += SECOND;
+    agent.status.now += SECOND;
     let in_turn = [WEB, "db.service.consul.", WEB, "db.service.consul."];
     assert_eq!(in_turn.map(|name| agent.count(name)), [false, false, true, true]);
-    let (questions, _) = agent.store.begin(&agent.moment);
+    let (questions, _) = agent.store.subscribe(&agent.status);
     assert_eq!((questions.len(), agent.store.entries.len()), (QUESTIONS_MAX, ENTRIES_MAX));
     let has = |name| questions.contains(&request(name).question);
     assert!(has(WEB) && has("n2.service.consul.") && !has("n1.service.consul."));
-    assert!(!agent.store.is_outdated(&agent.moment));
+    assert!(!agent.store.is_outdated(&agent.status));
 }
 
 #[test]
@@ -256,12 +261,12 @@ fn a_stored_reply_is_written_for_the_limits_of_the_next_query() {
     let mut agent = Agent::new();
     agent.count(WEB);
     for transport in [Transport::Tcp, UDP] {
-        let forwarded = Forwarded { message: written(&reply, transport), source: Some(source(1)), rights: 0 };
-        agent.store.newest(&request(WEB), false, forwarded, &agent.moment);
+        let forwarded = Forwarded { message: written(&reply, transport), source: Some(source(1)), acl_version: 0 };
+        agent.store.newest(&request(WEB), false, forwarded, &agent.status);
     }
     agent.lose_servers();
     for (is_tcp, expected) in [(false, (3, true)), (true, (10, false))] {
-        let reply = agent.store.reply(&request("WEB.service.consul."), is_tcp, &agent.moment).unwrap();
+        let reply = agent.store.reply(&request("WEB.service.consul."), is_tcp, &agent.status).unwrap();
         assert_eq!((Message::from_vec(&reply).unwrap().answers.len(), is_truncated(&reply)), expected);
     }
 }
@@ -275,16 +280,16 @@ fn a_message_has_the_answer_from_which_it_was_written() {
         glue: vec![of_host(address(1))],
         ..Records::alone(record(Owner::Question, RData::SRV(SRV::new(1, 1, port, host.clone()))))
     };
-    let notes = vec![of_host(RData::TXT(TXT::try_new([&b"a=b"[..]].into_iter()).unwrap()))];
+    let optional = vec![of_host(RData::TXT(TXT::try_new([&b"a=b"[..]].into_iter()).unwrap()))];
     let found = Reply { is_ordered: true, ..Reply::of(ResponseCode::NoError) };
     for reply in [
         Reply {
             entries: vec![Records { chain: vec![of_host(address(1)), of_host(address(2))], ..alias }],
             ..found.clone()
         },
-        Reply { entries: vec![srv(80), srv(81)], notes, ..found },
+        Reply { entries: vec![srv(80), srv(81)], optional, ..found },
         answer(5),
-        Reply::of_others(ResponseCode::Refused),
+        Reply::non_authoritative(ResponseCode::Refused),
     ] {
         let parsed = reply_of(&written(&reply, Transport::Tcp), &request(WEB).question);
         assert_eq!(parsed, Some(Reply { is_ordered: false, ..reply }));
@@ -311,20 +316,20 @@ impl Model {
     /// Lets something happen. Returns the state of the reply that a client gets.
     fn step(&mut self) -> Option<u64> {
         let Model { agent, random, servers, .. } = self;
-        agent.moment.now += Duration::from_millis(random.random_range(0..400));
+        agent.status.now += Duration::from_millis(random.random_range(0..400));
         self.state += random.random_range(0..2);
         for server in servers.iter_mut().filter(|server| server.has_leader) {
             server.state = server.state.max(Index::new(self.state.saturating_sub(random.random_range(0..3))));
         }
         let server = servers[self.used];
-        agent.moment.reach = match (self.is_answering, server.has_leader) {
+        agent.status.reach = match (self.is_answering, server.has_leader) {
             (true, true) => Reach::Leader,
             (true, false) => Reach::NoLeader,
             // The agent does not notice it at once.
-            (false, _) if random.random_bool(0.8) => agent.moment.reach,
+            (false, _) if random.random_bool(0.8) => agent.status.reach,
             (false, _) => Reach::NoServer,
         };
-        agent.moment.have_all_failed = !self.is_answering;
+        agent.status.have_all_failed = !self.is_answering;
         match random.random_range(0..20) {
             0 => self.is_answering = !self.is_answering,
             1 => {
@@ -334,12 +339,12 @@ impl Model {
             2 => {
                 self.used = random.random_range(0..3);
                 self.sent = None;
-                agent.store.begin(&agent.moment);
+                agent.store.subscribe(&agent.status);
             }
             3..=6 if self.is_answering => match self.sent.replace(server.state.get()) {
-                Some(sent) if sent == server.state.get() => agent.store.confirm(server, &agent.moment),
+                Some(sent) if sent == server.state.get() => agent.store.confirm(server, &agent.status),
                 _ if server.state.get().is_multiple_of(7) => {
-                    agent.store.learn(&request(WEB).question, None, Some(server), &agent.moment);
+                    agent.store.store_answer(&request(WEB).question, None, Some(server), &agent.status);
                 }
                 _ => agent.learn(server),
             },
@@ -349,7 +354,7 @@ impl Model {
             _ => {
                 let reply = agent.ask();
                 if reply.is_none() && !self.is_answering {
-                    return agent.store.last_reply(&request(WEB), false, &agent.moment).map(state_of);
+                    return agent.store.last_reply(&request(WEB), false, &agent.status).map(state_of);
                 }
                 // Queries time out before the next ones can pile up.
                 self.replies.retain(|sent| sent.state.get() + 4 > self.state);

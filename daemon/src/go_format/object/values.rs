@@ -1,6 +1,6 @@
 //! The types of fields: texts, numbers, durations, lists and maps.
 
-use super::{JsonType, Names, Place, Why, Wrong, go_type};
+use super::{FieldContext, JsonError, JsonErrorKind, JsonType, NameMatching, go_type};
 use crate::go_format::duration;
 use crate::go_format::json::{Kind, Value};
 use base64::{DecodeError, Engine as _, engine::general_purpose::STANDARD};
@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 impl<'j> JsonType<'j> for Cow<'j, [u8]> {
-    fn read(value: Value<'j>, place: Place) -> Result<Cow<'j, [u8]>, Wrong> {
-        value.string().ok_or_else(|| place.mismatch::<Cow<'j, [u8]>>(value))
+    fn read(value: Value<'j>, field: FieldContext) -> Result<Cow<'j, [u8]>, JsonError> {
+        value.string().ok_or_else(|| field.mismatch::<Cow<'j, [u8]>>(value))
     }
 
     fn schema() -> Schema {
@@ -20,8 +20,8 @@ impl<'j> JsonType<'j> for Cow<'j, [u8]> {
 }
 
 impl JsonType<'_> for String {
-    fn read(value: Value<'_>, place: Place) -> Result<String, Wrong> {
-        Ok(String::from_utf8_lossy(&Cow::<[u8]>::read(value, place)?).into_owned())
+    fn read(value: Value<'_>, field: FieldContext) -> Result<String, JsonError> {
+        Ok(String::from_utf8_lossy(&Cow::<[u8]>::read(value, field)?).into_owned())
     }
 
     fn schema() -> Schema {
@@ -30,8 +30,8 @@ impl JsonType<'_> for String {
 }
 
 impl JsonType<'_> for bool {
-    fn read(value: Value<'_>, place: Place) -> Result<bool, Wrong> {
-        value.bool().ok_or_else(|| place.mismatch::<bool>(value))
+    fn read(value: Value<'_>, field: FieldContext) -> Result<bool, JsonError> {
+        value.bool().ok_or_else(|| field.mismatch::<bool>(value))
     }
 
     fn schema() -> Schema {
@@ -42,11 +42,11 @@ impl JsonType<'_> for bool {
 macro_rules! integer {
     ($type:ty, $schema:tt) => {
         impl JsonType<'_> for $type {
-            fn read(value: Value<'_>, place: Place) -> Result<$type, Wrong> {
-                let number = place.number::<$type>(value)?;
+            fn read(value: Value<'_>, field: FieldContext) -> Result<$type, JsonError> {
+                let number = field.number::<$type>(value)?;
                 number.try_into().map_err(|_| {
-                    let (name, min, max) = (place.name.to_ascii_lowercase(), <$type>::MIN, <$type>::MAX);
-                    Wrong::invalid(value, format!("Invalid {name} {number}; use {min} to {max}"))
+                    let (name, min, max) = (field.name.to_ascii_lowercase(), <$type>::MIN, <$type>::MAX);
+                    JsonError::invalid(value, format!("Invalid {name} {number}; use {min} to {max}"))
                 })
             }
 
@@ -77,17 +77,17 @@ impl From<Nanos> for Duration {
 }
 
 impl JsonType<'_> for Nanos {
-    fn read(value: Value<'_>, place: Place) -> Result<Nanos, Wrong> {
+    fn read(value: Value<'_>, field: FieldContext) -> Result<Nanos, JsonError> {
         if value.kind() == Kind::Number {
-            let nanos = i64::read(value, place)?;
-            if place.names == Names::File && nanos != 0 && nanos < FILE_NANOS_MIN {
-                let text = format!("`{}` is {nanos} without a unit; write a duration such as \"10s\"", place.name);
-                return Err(Wrong::invalid(value, text));
+            let nanos = i64::read(value, field)?;
+            if field.names == NameMatching::File && nanos != 0 && nanos < FILE_NANOS_MIN {
+                let text = format!("`{}` is {nanos} without a unit; write a duration such as \"10s\"", field.name);
+                return Err(JsonError::invalid(value, text));
             }
             return Ok(Nanos(nanos));
         }
-        let nanos = duration::parse(&String::read(value, place)?);
-        nanos.map(Nanos).map_err(|why| Wrong::new(value, Why::Syntax(why)))
+        let nanos = duration::parse(&String::read(value, field)?);
+        nanos.map(Nanos).map_err(|why| JsonError::new(value, JsonErrorKind::Syntax(why)))
     }
 
     fn schema() -> Schema {
@@ -96,14 +96,14 @@ impl JsonType<'_> for Nanos {
 }
 
 /// Reads a duration that may be an empty text, which counts as zero.
-pub(crate) fn nanos_or_empty(value: Value<'_>, place: Place) -> Result<Nanos, Wrong> {
-    if value.text() == br#""""# { Ok(Nanos(0)) } else { Nanos::read(value, place) }
+pub(crate) fn nanos_or_empty(value: Value<'_>, field: FieldContext) -> Result<Nanos, JsonError> {
+    if value.text() == br#""""# { Ok(Nanos(0)) } else { Nanos::read(value, field) }
 }
 
 /// Bytes in base64.
 impl JsonType<'_> for Vec<u8> {
-    fn read(value: Value<'_>, place: Place) -> Result<Vec<u8>, Wrong> {
-        let mut text = Cow::<[u8]>::read(value, place)?;
+    fn read(value: Value<'_>, field: FieldContext) -> Result<Vec<u8>, JsonError> {
+        let mut text = Cow::<[u8]>::read(value, field)?;
         if text.iter().any(|byte| matches!(byte, b'\r' | b'\n')) {
             // Go ignores line breaks in base64.
             text.to_mut().retain(|byte| !matches!(byte, b'\r' | b'\n'));
@@ -113,7 +113,7 @@ impl JsonType<'_> for Vec<u8> {
                 DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol { offset: at, .. } => at,
                 DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => text.len(),
             };
-            Wrong::new(value, Why::Syntax(format!("illegal base64 data at input byte {at}")))
+            JsonError::new(value, JsonErrorKind::Syntax(format!("illegal base64 data at input byte {at}")))
         })
     }
 
@@ -125,13 +125,13 @@ impl JsonType<'_> for Vec<u8> {
 impl<'j, T: JsonType<'j>> JsonType<'j> for Vec<T> {
     const NULL_REPLACES: bool = true;
 
-    fn read(value: Value<'j>, place: Place) -> Result<Vec<T>, Wrong> {
+    fn read(value: Value<'j>, field: FieldContext) -> Result<Vec<T>, JsonError> {
         // In files, a single block of HCL is an object.
-        if value.kind() == Kind::Object && place.names != Names::AnyCase && go_type(&T::schema()) == "object" {
-            return Ok(vec![T::read(value, place)?]);
+        if value.kind() == Kind::Object && field.names != NameMatching::AnyCase && go_type(&T::schema()) == "object" {
+            return Ok(vec![T::read(value, field)?]);
         }
-        let mut elements = value.elements().ok_or_else(|| place.mismatch::<Vec<T>>(value))?;
-        std::iter::from_fn(|| elements.element()).map(|element| T::read(element, place)).collect()
+        let mut elements = value.elements().ok_or_else(|| field.mismatch::<Vec<T>>(value))?;
+        std::iter::from_fn(|| elements.element()).map(|element| T::read(element, field)).collect()
     }
 
     fn schema() -> Schema {
@@ -140,8 +140,8 @@ impl<'j, T: JsonType<'j>> JsonType<'j> for Vec<T> {
 }
 
 impl<'j, T: JsonType<'j>> JsonType<'j> for Option<T> {
-    fn read(value: Value<'j>, place: Place) -> Result<Option<T>, Wrong> {
-        T::read(value, place).map(Some)
+    fn read(value: Value<'j>, field: FieldContext) -> Result<Option<T>, JsonError> {
+        T::read(value, field).map(Some)
     }
 
     fn schema() -> Schema {
@@ -151,10 +151,10 @@ impl<'j, T: JsonType<'j>> JsonType<'j> for Option<T> {
 
 /// Sorted by name, so that the same data results in the same rows regardless of its order in the body.
 impl<'j, T: JsonType<'j>> JsonType<'j> for BTreeMap<String, T> {
-    fn read(value: Value<'j>, place: Place) -> Result<BTreeMap<String, T>, Wrong> {
-        let mut members = value.members().ok_or_else(|| place.mismatch::<BTreeMap<String, T>>(value))?;
+    fn read(value: Value<'j>, field: FieldContext) -> Result<BTreeMap<String, T>, JsonError> {
+        let mut members = value.fields().ok_or_else(|| field.mismatch::<BTreeMap<String, T>>(value))?;
         let named = std::iter::from_fn(|| members.entry());
-        named.map(|(name, value)| Ok((String::from_utf8_lossy(&name).into_owned(), T::read(value, place)?))).collect()
+        named.map(|(name, value)| Ok((String::from_utf8_lossy(&name).into_owned(), T::read(value, field)?))).collect()
     }
 
     fn schema() -> Schema {
@@ -164,7 +164,7 @@ impl<'j, T: JsonType<'j>> JsonType<'j> for BTreeMap<String, T> {
 
 /// Any value. It is not read.
 impl JsonType<'_> for () {
-    fn read(_: Value<'_>, _: Place) -> Result<(), Wrong> {
+    fn read(_: Value<'_>, _: FieldContext) -> Result<(), JsonError> {
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use konsul_api::number::to_u64;
 use std::time::{Duration, Instant};
 
 /// The budget of a request on the threads for large responses.
-pub(crate) const MATCHING_MAX: Duration = Duration::from_secs(1);
+pub(crate) const MATCH_TIME_MAX: Duration = Duration::from_secs(1);
 /// The worst time for one part of an expression and one byte of text.
 const STEP_NS: u64 = 10;
 

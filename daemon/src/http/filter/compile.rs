@@ -13,10 +13,10 @@ const REGEX_BYTES_MAX: usize = 1 << 20;
 const ALL_REGEX_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug)]
-pub(super) enum Test {
-    Not(Box<Test>),
-    All(Vec<Test>),
-    Any(Vec<Test>),
+pub(super) enum Predicate {
+    Not(Box<Predicate>),
+    All(Vec<Predicate>),
+    Any(Vec<Predicate>),
     Compare(Comparison),
 }
 
@@ -32,7 +32,7 @@ pub(super) struct Comparison {
 #[derive(Debug)]
 pub(super) struct Step {
     pub(super) name: String,
-    pub(super) of: Container,
+    pub(super) container: Container,
 }
 
 /// The kind of value that a step descends into.
@@ -51,13 +51,13 @@ pub(super) enum Operand {
     Pattern(Box<Pattern>),
 }
 
-pub(super) fn compile(expression: Expression, fields: &'static [Field]) -> Result<Test, String> {
+pub(super) fn compile(expression: Expression, fields: &'static [Field]) -> Result<Predicate, String> {
     let comparisons = count(&expression, |_| true);
     if comparisons > COMPARISONS_MAX {
         return Err(format!("the expression has {comparisons} comparisons; at most {COMPARISONS_MAX} are accepted"));
     }
     let share = ALL_REGEX_BYTES_MAX / count(&expression, takes_pattern).max(1);
-    part(expression, fields, &mut Compiler::new(share.min(REGEX_BYTES_MAX)))
+    compile_node(expression, fields, &mut Compiler::new(share.min(REGEX_BYTES_MAX)))
 }
 
 /// Counts the comparisons with these operators.
@@ -73,15 +73,19 @@ fn takes_pattern(operator: Operator) -> bool {
     matches!(operator, Operator::Matches | Operator::NotMatches)
 }
 
-fn part(expression: Expression, fields: &'static [Field], patterns: &mut Compiler) -> Result<Test, String> {
-    let mut parts = |all: Vec<Expression>| -> Result<Vec<Test>, String> {
-        all.into_iter().map(|each| part(each, fields, patterns)).collect()
+fn compile_node(
+    expression: Expression,
+    fields: &'static [Field],
+    patterns: &mut Compiler,
+) -> Result<Predicate, String> {
+    let mut parts = |all: Vec<Expression>| -> Result<Vec<Predicate>, String> {
+        all.into_iter().map(|each| compile_node(each, fields, patterns)).collect()
     };
     Ok(match expression {
-        Expression::Not(negated) => Test::Not(Box::new(part(*negated, fields, patterns)?)),
-        Expression::All(all) => Test::All(parts(all)?),
-        Expression::Any(any) => Test::Any(parts(any)?),
-        Expression::Match(found) => Test::Compare(comparison(found, fields, patterns)?),
+        Expression::Not(negated) => Predicate::Not(Box::new(compile_node(*negated, fields, patterns)?)),
+        Expression::All(all) => Predicate::All(parts(all)?),
+        Expression::Any(any) => Predicate::Any(parts(any)?),
+        Expression::Match(found) => Predicate::Compare(comparison(found, fields, patterns)?),
     })
 }
 
@@ -112,7 +116,7 @@ fn steps(selector: &[String], fields: &'static [Field]) -> Result<(Vec<Step>, &'
     for (at, name) in selector.iter().enumerate() {
         let field =
             |fields: &'static [Field]| fields.iter().find(|(known, _)| *known == name.as_str()).map(|(_, kind)| kind);
-        let (of, found) = match kind {
+        let (container, found) = match kind {
             None => (Container::Record, field(fields)),
             Some(Kind::Record(fields)) => (Container::Record, field(fields)),
             Some(Kind::Records(fields)) => (Container::Records, field(fields)),
@@ -122,7 +126,7 @@ fn steps(selector: &[String], fields: &'static [Field]) -> Result<(Vec<Step>, &'
         let Some(found) = found else {
             return Err(format!("Selector {} is not valid", quoted(selector[..=at].join(".").as_bytes())));
         };
-        steps.push(Step { name: name.clone(), of });
+        steps.push(Step { name: name.clone(), container });
         kind = Some(found);
     }
     Ok((steps, kind.expect("a selector has a name")))

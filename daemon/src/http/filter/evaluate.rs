@@ -1,7 +1,7 @@
 //! Evaluates an expression on the JSON of an element.
 
 use super::budget::{Budget, TooSlow};
-use super::compile::{Comparison, Container, Operand, Step, Test};
+use super::compile::{Comparison, Container, Operand, Predicate, Step};
 use super::fields::Kind;
 use super::parser::Operator;
 use crate::go_format::json::{self, Kind as Json, Value};
@@ -9,16 +9,16 @@ use crate::http::protocol::query::parse_duration;
 use std::borrow::Cow;
 
 /// Returns whether the element passes the test.
-pub(super) fn holds(test: &Test, element: &[u8], budget: &mut Budget) -> Result<bool, TooSlow> {
+pub(super) fn evaluate(test: &Predicate, element: &[u8], budget: &mut Budget) -> Result<bool, TooSlow> {
     json::parse(element).map_or(Ok(false), |element| passes(test, element, budget))
 }
 
-fn passes(test: &Test, element: Value<'_>, budget: &mut Budget) -> Result<bool, TooSlow> {
+fn passes(test: &Predicate, element: Value<'_>, budget: &mut Budget) -> Result<bool, TooSlow> {
     Ok(match test {
-        Test::Not(negated) => !passes(negated, element, budget)?,
-        Test::All(all) => !any(all.iter().map(|test| Ok(!passes(test, element, budget)?)))?,
-        Test::Any(tests) => any(tests.iter().map(|test| passes(test, element, budget)))?,
-        Test::Compare(comparison) => comparison.holds(Some(element), &comparison.steps, budget)?,
+        Predicate::Not(negated) => !passes(negated, element, budget)?,
+        Predicate::All(all) => !any(all.iter().map(|test| Ok(!passes(test, element, budget)?)))?,
+        Predicate::Any(tests) => any(tests.iter().map(|test| passes(test, element, budget)))?,
+        Predicate::Compare(comparison) => comparison.evaluate(Some(element), &comparison.steps, budget)?,
     })
 }
 
@@ -29,17 +29,17 @@ fn any(mut results: impl Iterator<Item = Result<bool, TooSlow>>) -> Result<bool,
 
 impl Comparison {
     /// Evaluates the comparison. `value` is where the steps begin; `None` means that it is empty and therefore not in the JSON.
-    fn holds(&self, value: Option<Value<'_>>, steps: &[Step], budget: &mut Budget) -> Result<bool, TooSlow> {
-        let Some((step, rest)) = steps.split_first() else { return self.holds_for(value, budget) };
-        match step.of {
+    fn evaluate(&self, value: Option<Value<'_>>, steps: &[Step], budget: &mut Budget) -> Result<bool, TooSlow> {
+        let Some((step, rest)) = steps.split_first() else { return self.evaluate_value(value, budget) };
+        match step.container {
             Container::Records => {
-                any(elements(value).map(|element| self.holds(member(Some(element), &step.name), rest, budget)))
+                any(elements(value).map(|element| self.evaluate(field(Some(element), &step.name), rest, budget)))
             }
-            Container::Record => self.holds(member(value, &step.name), rest, budget),
-            Container::Map => match member(value, &step.name) {
+            Container::Record => self.evaluate(field(value, &step.name), rest, budget),
+            Container::Map => match field(value, &step.name) {
                 // An absent value equals nothing and contains nothing, so only negated comparisons hold.
                 None => Ok(self.is_negated()),
-                found => self.holds(found, rest, budget),
+                found => self.evaluate(found, rest, budget),
             },
         }
     }
@@ -51,7 +51,7 @@ impl Comparison {
         }
     }
 
-    fn holds_for(&self, value: Option<Value<'_>>, budget: &mut Budget) -> Result<bool, TooSlow> {
+    fn evaluate_value(&self, value: Option<Value<'_>>, budget: &mut Budget) -> Result<bool, TooSlow> {
         Ok(match self.operator {
             Operator::Equal => self.is_equal(value),
             Operator::NotEqual => !self.is_equal(value),
@@ -77,7 +77,7 @@ impl Comparison {
         let Operand::Text(text) = &self.operand else { return false };
         match self.kind {
             Kind::Texts => elements(value).any(|element| *string(Some(element)) == *text.as_bytes()),
-            Kind::Map(_) => member(value, text).is_some(),
+            Kind::Map(_) => field(value, text).is_some(),
             _ => String::from_utf8_lossy(&string(value)).contains(text.as_str()),
         }
     }
@@ -106,8 +106,8 @@ fn elements(value: Option<Value<'_>>) -> impl Iterator<Item = Value<'_>> {
     std::iter::from_fn(move || parts.as_mut()?.element())
 }
 
-fn member<'j>(value: Option<Value<'j>>, name: &str) -> Option<Value<'j>> {
-    let mut members = value?.members()?;
+fn field<'j>(value: Option<Value<'j>>, name: &str) -> Option<Value<'j>> {
+    let mut members = value?.fields()?;
     while let Some((found, value)) = members.entry() {
         if *found == *name.as_bytes() {
             return Some(value);
@@ -119,7 +119,7 @@ fn member<'j>(value: Option<Value<'j>>, name: &str) -> Option<Value<'j>> {
 fn is_empty(value: Option<Value<'_>>) -> bool {
     let Some(value) = value else { return true };
     match value.kind() {
-        Json::Object => value.members().is_some_and(|mut members| members.entry().is_none()),
+        Json::Object => value.fields().is_some_and(|mut members| members.entry().is_none()),
         Json::Array => value.elements().is_some_and(|mut elements| elements.element().is_none()),
         Json::Null => true,
         Json::String | Json::Number | Json::Bool => false,

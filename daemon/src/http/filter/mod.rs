@@ -9,12 +9,12 @@ mod evaluate;
 mod fields;
 mod parser;
 
-pub(crate) use budget::{Budget, MATCHING_MAX, TooSlow};
+pub(crate) use budget::{Budget, MATCH_TIME_MAX, TooSlow};
 pub(crate) use fields::{CHECK, CHECKED_INSTANCE, Field, INSTANCE, LOGIN, MEMBER, NODE, SERVICE};
 
 use crate::http::context::ApiRequest;
 use crate::http::protocol::error::ApiError;
-use compile::Test;
+use compile::Predicate;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ const EXPRESSION_BYTES_MAX: usize = 8 << 10;
 #[derive(Debug, Clone)]
 pub(crate) struct Filter {
     text: Arc<str>,
-    test: Arc<Test>,
+    predicate: Arc<Predicate>,
 }
 
 /// Only compares the texts, so both filters must be for the same kind of element.
@@ -45,8 +45,8 @@ impl Hash for Filter {
 
 impl Filter {
     /// Returns the filter in the request, or `None` if there is none and every element is returned.
-    pub(crate) fn of(request: &ApiRequest<'_>, fields: &'static [Field]) -> Result<Option<Filter>, ApiError> {
-        let Some(text) = request.query.given("filter") else { return Ok(None) };
+    pub(crate) fn from_request(request: &ApiRequest<'_>, fields: &'static [Field]) -> Result<Option<Filter>, ApiError> {
+        let Some(text) = request.query.non_empty("filter") else { return Ok(None) };
         let filter = Filter::new(&String::from_utf8_lossy(text), fields);
         filter
             .map(Some)
@@ -61,12 +61,12 @@ impl Filter {
             ));
         }
         let test = compile::compile(parser::parse(text)?, fields)?;
-        Ok(Filter { text: text.into(), test: Arc::new(test) })
+        Ok(Filter { text: text.into(), predicate: Arc::new(test) })
     }
 
     /// Returns whether this element, as JSON, belongs to the response. All elements of a response share one budget.
     pub(crate) fn accepts(&self, element: &[u8], budget: &mut Budget) -> Result<bool, TooSlow> {
-        evaluate::holds(&self.test, element, budget)
+        evaluate::evaluate(&self.predicate, element, budget)
     }
 }
 
@@ -184,7 +184,7 @@ mod tests {
     fn a_match_whose_worst_case_exceeds_the_budget_does_not_begin() {
         let element = format!(r#"{{"Node":"{}"}}"#, "a".repeat(60_000));
         let accepts =
-            |text| Filter::new(text, NODE).unwrap().accepts(element.as_bytes(), &mut Budget::new(MATCHING_MAX));
+            |text| Filter::new(text, NODE).unwrap().accepts(element.as_bytes(), &mut Budget::new(MATCH_TIME_MAX));
         assert_eq!(accepts(r"Node matches `^\w{1,63}`"), Ok(true));
         for text in ["Node matches `a[ab]{2000}c`", "not Node matches `(a{1,50}){50,}c` or Node != b"] {
             assert_eq!(accepts(text), Err(TooSlow), "{text}");

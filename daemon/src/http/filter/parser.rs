@@ -41,9 +41,9 @@ pub(super) enum Operator {
 
 /// Returns the expression, or the error if the text is invalid.
 pub(super) fn parse(text: &str) -> Result<Expression, String> {
-    let mut parser = Parser { text, at: 0, depth: 0, farthest: 0, expected: BTreeSet::new() };
+    let mut parser = Parser { text, offset: 0, depth: 0, farthest: 0, expected: BTreeSet::new() };
     parser.blanks();
-    if let Some(expression) = parser.any()? {
+    if let Some(expression) = parser.or_expression()? {
         parser.blanks();
         if parser.end() {
             return Ok(expression);
@@ -57,7 +57,7 @@ type Parsed<T> = Result<Option<T>, String>;
 
 struct Parser<'t> {
     text: &'t str,
-    at: usize,
+    offset: usize,
     depth: usize,
     /// The farthest position at which a token was missing, and the tokens that were expected there.
     farthest: usize,
@@ -74,48 +74,48 @@ enum Expected {
 const BLANK: Expected = Expected::Class("[ \\t\\r\\n]");
 
 impl<'t> Parser<'t> {
-    fn missing(&mut self, what: Expected) {
-        if self.at > self.farthest {
-            self.farthest = self.at;
+    fn record_expected(&mut self, what: Expected) {
+        if self.offset > self.farthest {
+            self.farthest = self.offset;
             self.expected.clear();
         }
-        if self.at == self.farthest {
+        if self.offset == self.farthest {
             self.expected.insert(what);
         }
     }
 
     fn next_is(&self, is_meant: impl Fn(u8) -> bool) -> bool {
-        self.text.as_bytes().get(self.at).is_some_and(|byte| is_meant(*byte))
+        self.text.as_bytes().get(self.offset).is_some_and(|byte| is_meant(*byte))
     }
 
     fn word(&mut self, word: &'static str) -> bool {
-        let is_there = self.text[self.at..].starts_with(word);
+        let is_there = self.text[self.offset..].starts_with(word);
         if is_there {
-            self.at += word.len();
+            self.offset += word.len();
         } else {
-            self.missing(Expected::Word(word));
+            self.record_expected(Expected::Word(word));
         }
         is_there
     }
 
     /// Consumes all following characters of this class. Returns whether there was at least one.
-    fn run(&mut self, class: Expected, is_meant: impl Fn(u8) -> bool) -> bool {
-        let start = self.at;
+    fn take_while(&mut self, class: Expected, is_meant: impl Fn(u8) -> bool) -> bool {
+        let start = self.offset;
         while self.next_is(&is_meant) {
-            self.at += 1;
+            self.offset += 1;
         }
-        self.missing(class);
-        self.at > start
+        self.record_expected(class);
+        self.offset > start
     }
 
     fn blanks(&mut self) -> bool {
-        self.run(BLANK, |byte| matches!(byte, b' ' | b'\t' | b'\r' | b'\n'))
+        self.take_while(BLANK, |byte| matches!(byte, b' ' | b'\t' | b'\r' | b'\n'))
     }
 
     fn end(&mut self) -> bool {
-        let is_end = self.at == self.text.len();
+        let is_end = self.offset == self.text.len();
         if !is_end {
-            self.missing(Expected::End);
+            self.record_expected(Expected::End);
         }
         is_end
     }
@@ -125,15 +125,15 @@ impl<'t> Parser<'t> {
         words.iter().all(|word| self.blanks() && self.word(word))
     }
 
-    fn any(&mut self) -> Parsed<Expression> {
-        self.joined("or", Self::all, Expression::Any)
+    fn or_expression(&mut self) -> Parsed<Expression> {
+        self.operator_chain("or", Self::and_expression, Expression::Any)
     }
 
-    fn all(&mut self) -> Parsed<Expression> {
-        self.joined("and", Self::not, Expression::All)
+    fn and_expression(&mut self) -> Parsed<Expression> {
+        self.operator_chain("and", Self::not, Expression::All)
     }
 
-    fn joined(
+    fn operator_chain(
         &mut self,
         word: &'static str,
         part: fn(&mut Self) -> Parsed<Expression>,
@@ -142,7 +142,7 @@ impl<'t> Parser<'t> {
         let Some(first) = part(self)? else { return Ok(None) };
         let mut parts = vec![first];
         loop {
-            let before = self.at;
+            let before = self.offset;
             if self.words(&[word])
                 && self.blanks()
                 && let Some(next) = part(self)?
@@ -150,28 +150,28 @@ impl<'t> Parser<'t> {
                 parts.push(next);
                 continue;
             }
-            self.at = before;
+            self.offset = before;
             return Ok(if parts.len() == 1 { parts.pop() } else { Some(join(parts)) });
         }
     }
 
     fn not(&mut self) -> Parsed<Expression> {
-        let start = self.at;
+        let start = self.offset;
         if self.word("not")
             && self.blanks()
-            && let Some(negated) = self.deeper(Self::not)?
+            && let Some(negated) = self.nested(Self::not)?
         {
             return Ok(Some(Expression::Not(Box::new(negated))));
         }
-        self.at = start;
+        self.offset = start;
         self.group()
     }
 
     fn group(&mut self) -> Parsed<Expression> {
-        let start = self.at;
+        let start = self.offset;
         if self.word("(") {
             self.blanks();
-            if let Some(inner) = self.deeper(Self::any)? {
+            if let Some(inner) = self.nested(Self::or_expression)? {
                 self.blanks();
                 return if self.word(")") {
                     Ok(Some(inner))
@@ -179,12 +179,12 @@ impl<'t> Parser<'t> {
                     Err(self.error("grouping", "Unmatched parentheses"))
                 };
             }
-            self.at = start;
+            self.offset = start;
         }
         self.comparison()
     }
 
-    fn deeper(&mut self, part: fn(&mut Self) -> Parsed<Expression>) -> Parsed<Expression> {
+    fn nested(&mut self, part: fn(&mut Self) -> Parsed<Expression>) -> Parsed<Expression> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err(format!("the expression is nested more than {DEPTH_MAX} levels deep"));
@@ -195,9 +195,9 @@ impl<'t> Parser<'t> {
     }
 
     fn comparison(&mut self) -> Parsed<Expression> {
-        let start = self.at;
+        let start = self.offset;
         if let Some(selector) = self.selector()? {
-            let after = self.at;
+            let after = self.offset;
             if let Some(operator) = self.operator_with_value()
                 && let Some(value) = self.value()?
             {
@@ -206,31 +206,31 @@ impl<'t> Parser<'t> {
             for (words, operator) in
                 [(&["is", "empty"][..], Operator::IsEmpty), (&["is", "not", "empty"], Operator::IsNotEmpty)]
             {
-                self.at = after;
+                self.offset = after;
                 if self.words(words) {
                     return Ok(Some(Expression::Match(Match { selector, operator, value: String::new() })));
                 }
             }
-            self.at = start;
+            self.offset = start;
         }
         let Some(value) = self.value()? else { return Ok(None) };
-        let after = self.at;
+        let after = self.offset;
         for (words, operator) in [(&["in"][..], Operator::In), (&["not", "in"], Operator::NotIn)] {
-            self.at = after;
+            self.offset = after;
             if self.words(words) && self.blanks() {
                 let Some(selector) = self.selector()? else { return Err(self.error("match", "Invalid selector")) };
                 return Ok(Some(Expression::Match(Match { selector, operator, value })));
             }
         }
-        self.at = start;
+        self.offset = start;
         Ok(None)
     }
 
     /// Parses an operator between a selector and a value, with the blanks around it.
     fn operator_with_value(&mut self) -> Option<Operator> {
-        let start = self.at;
+        let start = self.offset;
         for (sign, operator) in [("==", Operator::Equal), ("!=", Operator::NotEqual)] {
-            self.at = start;
+            self.offset = start;
             self.blanks();
             if self.word(sign) {
                 self.blanks();
@@ -243,12 +243,12 @@ impl<'t> Parser<'t> {
             (&["matches"], Operator::Matches),
             (&["not", "matches"], Operator::NotMatches),
         ] {
-            self.at = start;
+            self.offset = start;
             if self.words(words) && self.blanks() {
                 return Some(operator);
             }
         }
-        self.at = start;
+        self.offset = start;
         None
     }
 
@@ -256,28 +256,28 @@ impl<'t> Parser<'t> {
         let Some(first) = self.identifier() else { return Ok(None) };
         let mut names = vec![first.to_owned()];
         loop {
-            let before = self.at;
+            let before = self.offset;
             if self.word(".")
                 && let Some(name) = self.identifier()
             {
                 names.push(name.to_owned());
                 continue;
             }
-            self.at = before;
+            self.offset = before;
             let Some(name) = self.index()? else { return Ok(Some(names)) };
             names.push(name);
         }
     }
 
     fn identifier(&mut self) -> Option<&'t str> {
-        let start = self.at;
+        let start = self.offset;
         if !self.next_is(|byte| byte.is_ascii_alphabetic()) {
-            self.missing(Expected::Class("[a-zA-Z]"));
+            self.record_expected(Expected::Class("[a-zA-Z]"));
             return None;
         }
         let is_part = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'/');
-        self.run(Expected::Class("[a-zA-Z0-9_/]"), is_part);
-        Some(&self.text[start..self.at])
+        self.take_while(Expected::Class("[a-zA-Z0-9_/]"), is_part);
+        Some(&self.text[start..self.offset])
     }
 
     /// Parses an index such as `["name"]`.
@@ -303,24 +303,24 @@ impl<'t> Parser<'t> {
     }
 
     fn number(&mut self) -> Parsed<String> {
-        let start = self.at;
+        let start = self.offset;
         self.word("-");
         let digits = Expected::Class("[0-9]");
         if !self.word("0") {
             if !self.next_is(|byte| (b'1'..=b'9').contains(&byte)) {
-                self.missing(Expected::Class("[1-9]"));
-                self.at = start;
+                self.record_expected(Expected::Class("[1-9]"));
+                self.offset = start;
                 return Ok(None);
             }
-            self.run(digits, |byte| byte.is_ascii_digit());
+            self.take_while(digits, |byte| byte.is_ascii_digit());
         }
-        let whole = self.at;
-        if !(self.word(".") && self.run(digits, |byte| byte.is_ascii_digit())) {
-            self.at = whole;
+        let whole = self.offset;
+        if !(self.word(".") && self.take_while(digits, |byte| byte.is_ascii_digit())) {
+            self.offset = whole;
         }
-        let end = self.at;
+        let end = self.offset;
         let is_whole = self.blanks() || self.end() || self.word(")");
-        self.at = end;
+        self.offset = end;
         if is_whole {
             Ok(Some(self.text[start..end].to_owned()))
         } else {
@@ -329,29 +329,29 @@ impl<'t> Parser<'t> {
     }
 
     fn string(&mut self) -> Parsed<String> {
-        let start = self.at;
+        let start = self.offset;
         let is_raw = self.word("`");
         if !is_raw && !self.word("\"") {
             return Ok(None);
         }
         let quote = if is_raw { '`' } else { '"' };
-        let inner = &self.text[self.at..];
+        let inner = &self.text[self.offset..];
         let Some(length) = inner.find(quote) else {
-            self.at = self.text.len();
+            self.offset = self.text.len();
             return Err(self.error("string", "Unterminated string literal"));
         };
         let inner = &inner[..length];
         let text = if is_raw { Some(inner.replace('\r', "")) } else { unescaped(inner) };
         if text.is_none() {
-            self.at = start;
+            self.offset = start;
             return Err(self.error("string", "invalid syntax"));
         }
-        self.at += length + 1;
+        self.offset += length + 1;
         Ok(text)
     }
 
     fn error(&self, rule: &str, what: &str) -> String {
-        format!("{}: rule \"{rule}\": {what}", self.place(self.at))
+        format!("{}: rule \"{rule}\": {what}", self.format_position(self.offset))
     }
 
     fn no_match(&self) -> String {
@@ -369,11 +369,11 @@ impl<'t> Parser<'t> {
         }
         let last = expected.pop().unwrap_or_default();
         let list = if expected.is_empty() { last } else { format!("{} or {last}", expected.join(", ")) };
-        format!("{}: no match found, expected: {list}", self.place(self.farthest))
+        format!("{}: no match found, expected: {list}", self.format_position(self.farthest))
     }
 
     /// Formats a position as `line:column (offset)`. As in the original, a line begins with the line break before it.
-    fn place(&self, at: usize) -> String {
+    fn format_position(&self, at: usize) -> String {
         let before = &self.text[..at];
         let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
         let lines = 1 + before.matches('\n').count();
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_place_and_the_expected_words() {
+    fn errors_name_the_position_and_the_expected_tokens() {
         let blank = "[ \\t\\r\\n]";
         let value = format!("\"-\", \"0\", \"\\\"\", \"`\", {blank}, [1-9] or [a-zA-Z]");
         let table = [

@@ -1,6 +1,6 @@
 //! The memory budget that the request bodies and responses of all clients share, regardless of how slowly the clients read.
 //!
-//! A reservation belongs to the bytes that it was reserved for ([`Share::hold`]) and is returned with them. A response that many
+//! A reservation belongs to the bytes that it was reserved for ([`Reservation::attach`]) and is returned with them. A response that many
 //! clients read counts once, and a response that waits in the queue of a connection still counts.
 
 use crate::memory_limit;
@@ -25,7 +25,7 @@ pub(crate) struct Memory {
 
 /// Reserved memory, which is released on drop.
 #[derive(Debug)]
-pub(crate) struct Share {
+pub(crate) struct Reservation {
     used: Arc<AtomicUsize>,
     bytes: usize,
 }
@@ -54,21 +54,21 @@ impl Memory {
 
     /// Reserves memory; `bytes_max` is the configured budget. A single request counts as at most a quarter of the budget, so that
     /// every request that the other limits allow can succeed.
-    pub(crate) fn reserve(&self, bytes: usize, bytes_max: Option<usize>) -> Result<Share, MemoryFull> {
+    pub(crate) fn reserve(&self, bytes: usize, bytes_max: Option<usize>) -> Result<Reservation, MemoryFull> {
         let bytes_max = self.bytes_max(bytes_max);
         let bytes = bytes.min(bytes_max / 4);
         let allowed = if bytes <= SMALL_BYTES { bytes_max } else { bytes_max - bytes_max / 4 };
-        let (share, before) = self.take(bytes);
+        let (reservation, before) = self.force_reserve(bytes);
         if before + bytes > allowed {
             return Err(MemoryFull { used: before, max: bytes_max });
         }
-        Ok(share)
+        Ok(reservation)
     }
 
     /// Reserves memory even if it exceeds the budget. Also returns how much was reserved before.
-    pub(crate) fn take(&self, bytes: usize) -> (Share, usize) {
+    pub(crate) fn force_reserve(&self, bytes: usize) -> (Reservation, usize) {
         let before = self.used.fetch_add(bytes, Ordering::Relaxed);
-        (Share { used: Arc::clone(&self.used), bytes }, before)
+        (Reservation { used: Arc::clone(&self.used), bytes }, before)
     }
 
     pub(crate) fn used(&self) -> usize {
@@ -76,23 +76,23 @@ impl Memory {
     }
 }
 
-impl Share {
+impl Reservation {
     /// Returns these bytes, which release the reservation when the last reference to them is dropped.
-    pub(crate) fn hold(self, bytes: impl AsRef<[u8]> + Send + 'static) -> Bytes {
-        struct Held<B> {
+    pub(crate) fn attach(self, bytes: impl AsRef<[u8]> + Send + 'static) -> Bytes {
+        struct ReservedBytes<B> {
             bytes: B,
-            _share: Share,
+            _reservation: Reservation,
         }
-        impl<B: AsRef<[u8]>> AsRef<[u8]> for Held<B> {
+        impl<B: AsRef<[u8]>> AsRef<[u8]> for ReservedBytes<B> {
             fn as_ref(&self) -> &[u8] {
                 self.bytes.as_ref()
             }
         }
-        Bytes::from_owner(Held { bytes, _share: self })
+        Bytes::from_owner(ReservedBytes { bytes, _reservation: self })
     }
 }
 
-impl Drop for Share {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.used.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -107,12 +107,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_requests_have_room_when_large_ones_have_not() {
+    fn small_requests_get_memory_when_large_ones_do_not() {
         let (memory, max) = (Memory::of_process(), 1 << 20);
         let reserve = |bytes| memory.reserve(bytes, Some(max));
-        let large: Vec<Share> = (0..3).map(|_| reserve(256 << 10).unwrap()).collect();
+        let large: Vec<Reservation> = (0..3).map(|_| reserve(256 << 10).unwrap()).collect();
         assert_eq!(reserve(65 << 10).unwrap_err(), MemoryFull { used: 768 << 10, max });
-        let small: Vec<Share> = (0..4).map(|_| reserve(64 << 10).unwrap()).collect();
+        let small: Vec<Reservation> = (0..4).map(|_| reserve(64 << 10).unwrap()).collect();
         assert!(reserve(1).is_err());
         drop((large, small));
         assert_eq!(memory.used(), 0);
@@ -120,9 +120,9 @@ mod tests {
     }
 
     #[test]
-    fn a_share_is_returned_with_the_last_reference_to_its_bytes() {
+    fn a_reservation_is_released_with_the_last_reference_to_its_bytes() {
         let memory = Memory::of_process();
-        let bytes = memory.reserve(3, Some(100)).unwrap().hold(vec![1, 2, 3]);
+        let bytes = memory.reserve(3, Some(100)).unwrap().attach(vec![1, 2, 3]);
         let part = bytes.slice(1..);
         drop(bytes);
         assert_eq!((memory.used(), &part[..]), (3, &[2, 3][..]));

@@ -2,7 +2,7 @@
 
 mod memory;
 
-pub(crate) use memory::{MemoryFull, Share};
+pub(crate) use memory::{MemoryFull, Reservation};
 
 use crate::clock::rate::{RateConfig, RateLimit};
 use arc_swap::{ArcSwap, Guard};
@@ -51,7 +51,7 @@ pub struct HttpLimits {
 #[cfg(test)]
 impl HttpLimits {
     /// Returns limits that allow everything.
-    pub(crate) fn none() -> HttpLimits {
+    pub(crate) fn unlimited() -> HttpLimits {
         HttpLimits {
             value_bytes_max: u64::MAX,
             txn_bytes_max: u64::MAX,
@@ -103,44 +103,44 @@ impl LiveLimits {
     }
 
     /// Returns the limits for brief use. The guard must not be held.
-    pub(crate) fn now(&self) -> Guard<Arc<HttpLimits>> {
+    pub(crate) fn current(&self) -> Guard<Arc<HttpLimits>> {
         self.0.limits.load()
     }
 
     /// Returns the limits for the duration of a request.
-    pub(crate) fn hold(&self) -> Arc<HttpLimits> {
+    pub(crate) fn current_owned(&self) -> Arc<HttpLimits> {
         self.0.limits.load_full()
     }
 
     /// Reserves memory for a body or a response.
-    pub(crate) fn reserve(&self, bytes: usize) -> Result<Share, MemoryFull> {
-        self.0.memory.reserve(bytes, self.now().buffer_bytes_max)
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<Reservation, MemoryFull> {
+        self.0.memory.reserve(bytes, self.current().buffer_bytes_max)
     }
 
     /// Counts the response to a read in the memory for responses, if it is large enough to matter.
-    pub(crate) fn count(&self, answer: Bytes) -> Result<Bytes, MemoryFull> {
-        if answer.len() <= UNCOUNTED_BYTES {
-            return Ok(answer);
+    pub(crate) fn reserve_response(&self, response: Bytes) -> Result<Bytes, MemoryFull> {
+        if response.len() <= UNCOUNTED_BYTES {
+            return Ok(response);
         }
-        Ok(self.reserve(answer.len())?.hold(answer))
+        Ok(self.reserve(response.len())?.attach(response))
     }
 
     /// Counts the response to a change. It is never refused, because the change was already made.
-    pub(crate) fn count_final(&self, answer: Bytes) -> Bytes {
-        if answer.len() <= UNCOUNTED_BYTES {
-            return answer;
+    pub(crate) fn force_reserve(&self, response: Bytes) -> Bytes {
+        if response.len() <= UNCOUNTED_BYTES {
+            return response;
         }
-        self.0.memory.take(answer.len()).0.hold(answer)
+        self.0.memory.force_reserve(response.len()).0.attach(response)
     }
 
     /// Counts metrics as a small response, because operators need them while memory is short.
-    pub(crate) fn count_metrics(&self, answer: Vec<u8>) -> Result<Bytes, MemoryFull> {
-        Ok(self.reserve(answer.len().min(UNCOUNTED_BYTES))?.hold(answer))
+    pub(crate) fn reserve_metrics(&self, response: Vec<u8>) -> Result<Bytes, MemoryFull> {
+        Ok(self.reserve(response.len().min(UNCOUNTED_BYTES))?.attach(response))
     }
 
     /// Returns how many bytes may be reserved.
     pub(crate) fn memory_max(&self) -> usize {
-        self.0.memory.bytes_max(self.now().buffer_bytes_max)
+        self.0.memory.bytes_max(self.current().buffer_bytes_max)
     }
 
     /// Returns how many bytes are reserved now.
@@ -150,7 +150,7 @@ impl LiveLimits {
 
     /// Counts a request from this address against the rate limit, or that of the agent `host`. If the limit is reached, returns how
     /// long the client should wait.
-    pub(crate) fn ask(&self, from: IpAddr, host: Option<&Arc<str>>) -> Result<(), Duration> {
+    pub(crate) fn check_rate(&self, from: IpAddr, host: Option<&Arc<str>>) -> Result<(), Duration> {
         let rate = self.0.rate.load();
         host.map_or_else(|| rate.check(from), |name| rate.check_host(name, from))
     }

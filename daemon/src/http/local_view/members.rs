@@ -57,7 +57,13 @@ fn with_catalog_address(mut member: AgentMember, view: &View) -> Result<AgentMem
 }
 
 /// Describes this host as Consul's agent describes itself. `node`: its row in the catalog.
-pub(crate) fn described(host: &Host, is_server: bool, member: AgentMember, stats: Stats, node: &Node<'_>) -> AgentSelf {
+pub(crate) fn agent_self(
+    host: &Host,
+    is_server: bool,
+    member: AgentMember,
+    stats: Stats,
+    node: &Node<'_>,
+) -> AgentSelf {
     let meta = node.meta.iter().flatten();
     AgentSelf {
         config: AgentConfig {
@@ -77,16 +83,16 @@ pub(crate) fn described(host: &Host, is_server: bool, member: AgentMember, stats
 }
 
 /// Describes this node.
-pub(super) fn own(context: &Context) -> Result<AgentSelf, ApiError> {
+pub(super) fn describe_self(context: &Context) -> Result<AgentSelf, ApiError> {
     let consensus = &context.cluster.consensus;
     let member = member(context, consensus.identity().node_id, &consensus.status().node.info);
     let view = consensus.state().view()?;
     let node = view.node(&context.host.node_name)?.map(|row| row.value).unwrap_or_default();
-    Ok(described(&context.host, true, with_catalog_address(member, &view)?, stats(context)?, &node))
+    Ok(agent_self(&context.host, true, with_catalog_address(member, &view)?, stats(context)?, &node))
 }
 
 /// Counts the services and checks that are registered on this host.
-fn registered(context: &Context) -> Result<[(&'static str, &'static str, String); 4], ApiError> {
+fn registration_stats(context: &Context) -> Result<[(&'static str, &'static str, String); 4], ApiError> {
     let (view, node) = (context.cluster.consensus.state().view()?, &context.host.node_name);
     let is_own = |origin| matches!(origin, Origin::Agent | Origin::File);
     let services = view.services_of_node(node)?.iter().filter(|row| is_own(row.value.origin)).count();
@@ -136,7 +142,7 @@ fn stats(context: &Context) -> Result<Stats, ApiError> {
         ("runtime", "version", env!("CARGO_PKG_VERSION").to_owned()),
     ];
     let mut stats = Stats::new();
-    for (group, name, value) in registered(context)?.into_iter().chain(values) {
+    for (group, name, value) in registration_stats(context)?.into_iter().chain(values) {
         stats.entry(group.to_owned()).or_default().insert(name.to_owned(), value);
     }
     Ok(stats)
@@ -150,7 +156,7 @@ fn member_status(view: &View, name: &str) -> Result<u8, ApiError> {
 }
 
 /// Describes an agent, as Consul describes its clients.
-pub(crate) fn with_agent(name: &str, node: &Node<'_>, datacenter: &str) -> AgentMember {
+pub(crate) fn agent_member(name: &str, node: &Node<'_>, datacenter: &str) -> AgentMember {
     let build = format!("{CONSUL_VERSION}:");
     let tags = [("role", "node"), ("dc", datacenter), ("id", node.id), ("build", &build), ("segment", "")];
     AgentMember {
@@ -163,7 +169,7 @@ pub(crate) fn with_agent(name: &str, node: &Node<'_>, datacenter: &str) -> Agent
 
 fn agent(context: &Context, view: &View, host: &AgentHost<'_>) -> Result<AgentMember, ApiError> {
     let node = view.node(host.name)?.map(|row| row.value).unwrap_or_default();
-    let member = with_agent(host.name, &node, &context.host.datacenter.name());
+    let member = agent_member(host.name, &node, &context.host.datacenter.name());
     Ok(AgentMember { status: member_status(view, host.name)?, ..member })
 }
 

@@ -10,23 +10,23 @@ mod standby;
 
 pub(crate) use crate::http::routes::problems::count_problems;
 pub(crate) use metrics::RouteMetrics;
-pub(crate) use postpone::make_pending;
+pub(crate) use postpone::replay_pending;
 
 use crate::acl::{Caller, Denied, Refusal};
 use crate::http::config::{Host, WaitingNode};
 use crate::http::context::{AgentNode, ApiRequest, Context, NodeState};
-use crate::http::forward::{explained, forward};
+use crate::http::forward::{forward, with_outage_reason};
+use crate::http::permissions;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::{Client, PortKind};
 use crate::http::protocol::error::{ApiError, status};
 use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::query::{QueryString, ReadOptions, check_datacenter};
-use crate::http::protocol::upload::{BodyRest, Upload};
+use crate::http::protocol::upload::{UnreadBody, Upload};
 use crate::http::protocol::{gzip, path};
 use crate::http::read::large::{PIECE_BYTES, Workers};
-use crate::http::rights;
-use crate::http::route::{Acl, DC, Errors, Handler, Method as RouteMethod, Reads, Route, Writes};
-use crate::http::router::{self, Found, Names, ROUTES};
+use crate::http::route::{Acl, DC, ErrorFormat, Handler, Method as RouteMethod, ReadParams, Route, Writes};
+use crate::http::router::{self, PathParamKind, ROUTES, RouteMatch};
 use crate::http::routes::cluster::entry;
 use crate::http::routes::issuer;
 use crate::raft::Contact;
@@ -47,37 +47,37 @@ use std::time::{Duration, Instant};
 use tokio::sync::SetOnce;
 
 /// The path of the requests that an agent sends itself.
-const OF_AGENTS: &str = "/v1/internal/agent/";
+const AGENT_PATH_PREFIX: &str = "/v1/internal/agent/";
 /// The request with which the answering host leaves the cluster.
-const LEAVE: &str = "/v1/cluster/leave";
-const JOIN: &str = "/v1/cluster/join";
+const LEAVE_PATH: &str = "/v1/cluster/leave";
+const JOIN_PATH: &str = "/v1/cluster/join";
 
 /// Answers any request. `rest`: receives the part of the body that is not read.
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     node: NodeState<'_>,
     metrics: &RouteMetrics,
     client: &Client,
     request: Request<Incoming>,
-    rest: Option<BodyRest>,
+    rest: Option<UnreadBody>,
 ) -> Response<Body> {
     let (parts, body) = request.into_parts();
     let body = Upload::new(body, &node.host().limits, rest);
-    answer_parts(node, metrics, client, &parts, body).await
+    handle_parts(node, metrics, client, &parts, body).await
 }
 
 /// Answers a request whose body was read before.
-pub(crate) async fn answer_whole(
+pub(crate) async fn handle_buffered(
     node: NodeState<'_>,
     metrics: &RouteMetrics,
     client: &Client,
     parts: &Parts,
     body: Bytes,
 ) -> Response<Body> {
-    let body = if body.is_empty() { Upload::none() } else { Upload::of(body) };
-    answer_parts(node, metrics, client, parts, body).await
+    let body = if body.is_empty() { Upload::none() } else { Upload::from_bytes(body) };
+    handle_parts(node, metrics, client, parts, body).await
 }
 
-async fn answer_parts(
+async fn handle_parts(
     node: NodeState<'_>,
     metrics: &RouteMetrics,
     client: &Client,
@@ -86,67 +86,69 @@ async fn answer_parts(
 ) -> Response<Body> {
     let begun = Instant::now();
     let host = node.host();
-    let (route, response) =
-        match client.address().map_or(Ok(()), |from| host.limits.ask(from, rate_budget(client, parts).as_ref())) {
-            Err(wait) => (None, too_often(host, client, wait)),
-            Ok(()) => match trace::request(|| traceparent(&parts.headers)) {
-                None => route(node, client, parts, body).await,
-                // On the heap, so that requests without tracing stay small.
-                Some(traced) => {
-                    let answered = Box::pin(traced.scope(route(node, client, parts, body))).await;
-                    let (endpoint, method) = metrics::names(answered.0);
-                    traced.finish(method, endpoint, answered.1.status().as_u16());
-                    answered
-                }
-            },
-        };
-    let response = counted(host, (&parts.method, route), response);
+    let (route, response) = match client
+        .address()
+        .map_or(Ok(()), |from| host.limits.check_rate(from, rate_limit_key(client, parts).as_ref()))
+    {
+        Err(wait) => (None, rate_limited(host, client, wait)),
+        Ok(()) => match trace::request(|| traceparent(&parts.headers)) {
+            None => route(node, client, parts, body).await,
+            // On the heap, so that requests without tracing stay small.
+            Some(traced) => {
+                let answered = Box::pin(traced.scope(route(node, client, parts, body))).await;
+                let (endpoint, method) = metrics::label_values(answered.0);
+                traced.finish(method, endpoint, answered.1.status().as_u16());
+                answered
+            }
+        },
+    };
+    let response = reserve_memory(host, (&parts.method, route), response);
     metrics.count(route, response.status().as_u16(), begun.elapsed());
     response
 }
 
 /// Returns the name under which the request of an agent counts against the rate limit. Heartbeats and session renewals have a budget of their
 /// own, so that a flood of one client ends no session of its host.
-fn rate_budget(client: &Client, parts: &Parts) -> Option<Arc<str>> {
+fn rate_limit_key(client: &Client, parts: &Parts) -> Option<Arc<str>> {
     let (host, path) = (&client.agent()?.name, parts.uri.path());
-    let keeps_alive = path.strip_prefix(OF_AGENTS) == Some("rows") || path.starts_with(RENEW_SESSION);
+    let keeps_alive = path.strip_prefix(AGENT_PATH_PREFIX) == Some("rows") || path.starts_with(RENEW_SESSION);
     Some(if keeps_alive { format!("{host} keep-alive").into() } else { Arc::clone(host) })
 }
 
 /// Counts a response that was written for this request alone in the memory for responses. While that memory is full, reads are refused.
 /// Changes are not refused: they were already made, and their clients need the result.
-fn counted(host: &Host, asked: (&Method, Option<usize>), response: Response<Body>) -> Response<Body> {
+fn reserve_memory(host: &Host, requested: (&Method, Option<usize>), response: Response<Body>) -> Response<Body> {
     let (head, body) = response.into_parts();
-    let (method, route) = asked;
+    let (method, route) = requested;
     let body = match body {
-        Body::New(answer) if *method == Method::GET => match host.limits.count(answer) {
-            Ok(answer) => Body::Whole(answer),
+        Body::Unaccounted(reply) if *method == Method::GET => match host.limits.reserve_response(reply) {
+            Ok(reply) => Body::Full(reply),
             Err(full) => {
-                host.refused().memory.inc();
-                let is_json = route.is_some_and(|at| ROUTES[at].errors == Errors::Json);
+                host.refusal_metrics().memory.inc();
+                let is_json = route.is_some_and(|at| ROUTES[at].error_format == ErrorFormat::Json);
                 let refusal = ApiError::Memory(full).respond(is_json);
-                return counted(host, (&Method::PUT, route), refusal);
+                return reserve_memory(host, (&Method::PUT, route), refusal);
             }
         },
-        Body::New(answer) => Body::Whole(host.limits.count_final(answer)),
-        body @ (Body::Whole(_) | Body::Stream(_)) => body,
+        Body::Unaccounted(reply) => Body::Full(host.limits.force_reserve(reply)),
+        body @ (Body::Full(_) | Body::Stream(_)) => body,
     };
     Response::from_parts(head, body)
 }
 
 /// Returns the trace context. A repeated header is ignored.
 fn traceparent(headers: &HeaderMap) -> Option<&[u8]> {
-    let mut said = headers.get_all("traceparent").iter();
-    let first = said.next()?;
-    said.next().is_none().then_some(first.as_bytes())
+    let mut text = headers.get_all("traceparent").iter();
+    let first = text.next()?;
+    text.next().is_none().then_some(first.as_bytes())
 }
 
-fn too_often(host: &Host, client: &Client, wait: Duration) -> Response<Body> {
-    host.refused().rate.inc();
+fn rate_limited(host: &Host, client: &Client, wait: Duration) -> Response<Body> {
+    host.refusal_metrics().rate.inc();
     let wait_s = u32::try_from(wait.as_secs()).unwrap_or(u32::MAX).saturating_add(1);
-    let per_second = host.limits.now().rate.times;
-    let client = client.limited_as();
-    ApiError::TooOften { client, per_second, wait_s }.respond(false)
+    let per_second = host.limits.current().rate.times;
+    let client = client.rate_limit_key();
+    ApiError::RateLimited { client, per_second, wait_s }.respond(false)
 }
 
 /// Returns the response, and the index of its route in the table.
@@ -162,7 +164,7 @@ async fn route(node: NodeState<'_>, client: &Client, parts: &Parts, body: Upload
         Some(name) => Cow::Owned([b"/t/", name.as_bytes(), &decoded].concat()),
         None => decoded,
     };
-    if let Some(response) = unclean(node.host().config.strict_paths, parts, &decoded) {
+    if let Some(response) = unclean_path_response(node.host().config.strict_paths, parts, &decoded) {
         return (None, response);
     }
     let is_of_issuer = decoded.starts_with(b"/t/") || decoded.starts_with(b"/.well-known/");
@@ -170,10 +172,10 @@ async fn route(node: NodeState<'_>, client: &Client, parts: &Parts, body: Upload
         return (None, ApiError::UnknownPath.respond(false));
     }
     let found = router::find(&parts.method, &decoded);
-    if found == Found::Slash {
-        return (None, moved(parts, &with_slash(&decoded)));
+    if found == RouteMatch::MissingSlash {
+        return (None, permanent_redirect(parts, &with_slash(&decoded)));
     }
-    if found == Found::Unknown {
+    if found == RouteMatch::Unknown {
         return (None, ApiError::UnknownPath.respond(false));
     }
     let (at, mut response) = match QueryString::parse(parts.uri.query()) {
@@ -181,15 +183,15 @@ async fn route(node: NodeState<'_>, client: &Client, parts: &Parts, body: Upload
         Err(error) => (None, error.respond(false)),
     };
     response.headers_mut().insert(VARY, value::ACCEPT_ENCODING);
-    if let Some(bytes) = gzip::worth_it(&parts.headers, &response) {
+    if let Some(bytes) = gzip::compressible_body(&parts.headers, &response) {
         match (node, bytes.len() > PIECE_BYTES) {
             // On the heap, so that the future of a small response stays small.
             (NodeState::Member(context), true) => {
-                Box::pin(compress(&context.reader.large.workers, &mut response, bytes)).await;
+                Box::pin(compress(&context.reader.large_responses.workers, &mut response, bytes)).await;
             }
             (NodeState::Agent(agent), true) => Box::pin(compress(&agent.workers, &mut response, bytes)).await,
             (NodeState::Member(_) | NodeState::Agent(_) | NodeState::Waiting(..), _) => {
-                gzip::replace(&mut response, gzip::packed(&bytes, Compression::fast()));
+                gzip::replace_body(&mut response, gzip::compress(&bytes, Compression::fast()));
             }
         }
     }
@@ -198,8 +200,10 @@ async fn route(node: NodeState<'_>, client: &Client, parts: &Parts, body: Upload
 
 /// Compresses a response on the threads for large responses. While the node stops, the response is sent uncompressed.
 async fn compress(workers: &Workers, response: &mut Response<Body>, bytes: Bytes) {
-    if let Some(packed) = workers.run(&mut workers.turn(), move || gzip::packed(&bytes, Compression::fast())).await {
-        gzip::replace(response, packed);
+    if let Some(packed) =
+        workers.run(&mut workers.begin_job(), move || gzip::compress(&bytes, Compression::fast())).await
+    {
+        gzip::replace_body(response, packed);
     }
 }
 
@@ -208,49 +212,50 @@ async fn respond(
     client: &Client,
     parts: &Parts,
     query: QueryString<'_>,
-    found: Found<'_>,
+    found: RouteMatch<'_>,
     body: Upload,
 ) -> (Option<usize>, Response<Body>) {
     match found {
-        Found::Route { at, rest } => {
-            let route = &ROUTES[at];
+        RouteMatch::Matched { index, suffix } => {
+            let route = &ROUTES[index];
             let options = ReadOptions::default();
             let Host { datacenter, node_name, .. } = node.host();
             let node_name = client.agent().map_or(node_name.as_str(), |host| &host.name);
             let datacenter = &datacenter.name();
-            let with_token = rights::with_default_token(&node, route, client, &query, &parts.headers);
+            let with_token = permissions::with_default_token(&node, route, client, &query, &parts.headers);
             let (uri, headers) = (&parts.uri, with_token.as_deref().unwrap_or(&parts.headers));
-            let asker = Caller::of(rights::who(client, &query, headers));
-            let mut request = ApiRequest { client, asker, uri, headers, rest, query, datacenter, node_name, options };
+            let caller = Caller::of(permissions::principal(client, &query, headers));
+            let mut request =
+                ApiRequest { client, caller, uri, headers, path_suffix: suffix, query, datacenter, node_name, options };
             let answered = dispatch(node, route, &mut request, body).await;
             let mut response = answered.unwrap_or_else(|error| {
                 count_refused(node, client, &request, &error);
-                error.respond(route.errors == Errors::Json)
+                error.respond(route.error_format == ErrorFormat::Json)
             });
-            if route.tells_consistency
+            if route.reports_consistency
                 && let NodeState::Member(context) = node
             {
-                tell_consistency(context, &request, &mut response);
+                add_consistency_headers(context, &request, &mut response);
             }
             if let NodeState::Member(context) = node
-                && route.errors == Errors::Json
+                && route.error_format == ErrorFormat::Json
             {
                 // Without a leader, the data may be old regardless of the requested consistency. Consul's own endpoints have Consul's
                 // headers.
-                headers::contact_meta(response.headers_mut(), context.contact());
+                headers::add_last_contact(response.headers_mut(), context.leader_contact());
             }
-            (Some(at), response)
+            (Some(index), response)
         }
-        Found::Options { allow } => {
-            let mut response = headers::nothing();
+        RouteMatch::Options { allow } => {
+            let mut response = headers::empty_ok();
             response.headers_mut().insert(ALLOW, headers::text_value(&allow));
             (None, response)
         }
-        Found::OtherMethod { allow, errors } => {
+        RouteMatch::WrongMethod { allow, errors } => {
             let error = ApiError::Method { method: parts.method.to_string(), allow };
-            (None, error.respond(errors == Errors::Json))
+            (None, error.respond(errors == ErrorFormat::Json))
         }
-        Found::Slash | Found::Unknown => (None, ApiError::UnknownPath.respond(false)),
+        RouteMatch::MissingSlash | RouteMatch::Unknown => (None, ApiError::UnknownPath.respond(false)),
     }
 }
 
@@ -265,11 +270,13 @@ async fn dispatch(
         scope::check(&request.query, request.headers)?;
     }
     match node {
-        NodeState::Waiting(waiting, context) => Box::pin(before_member(waiting, context, route, request, body)).await,
-        NodeState::Member(context) => member(context, route, request, body).await,
+        NodeState::Waiting(waiting, context) => {
+            Box::pin(handle_before_join(waiting, context, route, request, body)).await
+        }
+        NodeState::Member(context) => handle_on_member(context, route, request, body).await,
         NodeState::Agent(agent) => {
-            let answered = Box::pin(without_server(agent, route, request, body)).await;
-            answered.map_err(|error| explained(agent, error))
+            let answered = Box::pin(handle_on_agent(agent, route, request, body)).await;
+            answered.map_err(|error| with_outage_reason(agent, error))
         }
     }
 }
@@ -277,44 +284,45 @@ async fn dispatch(
 /// Counts a refused request, and records the permission that its client lacks.
 fn count_refused(node: NodeState<'_>, client: &Client, request: &ApiRequest<'_>, error: &ApiError) {
     match error {
-        ApiError::SlowBody { .. } => node.host().refused().slow_body.inc(),
-        ApiError::Memory(_) => node.host().refused().memory.inc(),
+        ApiError::SlowBody { .. } => node.host().refusal_metrics().slow_body.inc(),
+        ApiError::Memory(_) => node.host().refusal_metrics().memory.inc(),
         ApiError::UnknownToken => {
             // A missing policy causes the same error.
             if let NodeState::Member(context) = node
                 && context.guard(request).is_err()
             {
-                context.cluster.access.refused_unknown(client.address());
+                context.cluster.access.record_unknown_token(client.address());
             }
-            node.host().refused().unknown_token.inc()
+            node.host().refusal_metrics().unknown_token.inc()
         }
         ApiError::Denied { denied, .. } => {
             match node {
-                NodeState::Member(context) => context.cluster.access.refused(denied, client.address()),
+                NodeState::Member(context) => context.cluster.access.record_denial(denied, client.address()),
                 NodeState::Agent(agent) => {
                     let Denied { accessor, missing } = denied.clone();
                     let refusal = Refusal { accessor, from: None, missing };
-                    agent.rights.refusals.note(refusal, agent.host.clock.wall().as_millis());
+                    agent.permissions.refusals.record(refusal, agent.host.clock.wall().as_millis());
                 }
                 NodeState::Waiting(..) => {}
             }
-            node.host().refused().no_right.inc()
+            node.host().refusal_metrics().permission_denied.inc()
         }
-        ApiError::DeniedByServer { .. } => node.host().refused().no_right.inc(),
+        ApiError::DeniedByServer { .. } => node.host().refusal_metrics().permission_denied.inc(),
         _other => 0,
     };
 }
 
 /// Adds the headers that catalog responses have in addition to those of every read. Consul also sends them with failed reads, where they
 /// say that there is no leader.
-fn tell_consistency(context: &Context, request: &ApiRequest<'_>, response: &mut Response<Body>) {
+fn add_consistency_headers(context: &Context, request: &ApiRequest<'_>, response: &mut Response<Body>) {
     let has_failed = response.status().is_server_error();
     let headers = response.headers_mut();
     if has_failed {
-        return headers::read_meta(headers, Index::ZERO, Contact::default());
+        return headers::add_query_meta(headers, Index::ZERO, Contact::default());
     }
     if headers.contains_key(name::INDEX) {
-        let consistency = request.options.consistency(context.host.config.default_consistency, || context.contact());
+        let consistency =
+            request.options.consistency(context.host.config.default_consistency, || context.leader_contact());
         headers.insert(name::EFFECTIVE_CONSISTENCY, headers::consistency(consistency));
         if request.query.has("cached") {
             headers.insert(name::CACHE, value::MISS);
@@ -324,7 +332,7 @@ fn tell_consistency(context: &Context, request: &ApiRequest<'_>, response: &mut 
 
 /// Handles a request on a node that is not a member yet. A restarted node becomes one shortly, so a request that needs a member waits for
 /// that.
-async fn before_member(
+async fn handle_before_join(
     waiting: &WaitingNode,
     context: &SetOnce<Context>,
     route: &Route,
@@ -332,17 +340,17 @@ async fn before_member(
     body: Upload,
 ) -> Result<Response<Body>, ApiError> {
     match route.handler {
-        Handler::Process(answer) => return answer(NodeState::Waiting(waiting, context), request),
-        Handler::Node { waiting: answer, .. } => return answer(waiting, request, body).await,
+        Handler::Process(response) => return response(NodeState::Waiting(waiting, context), request),
+        Handler::Node { waiting: response, .. } => return response(waiting, request, body).await,
         Handler::Query(_) | Handler::Member(_) | Handler::Agent(_) | Handler::Change => {}
     }
     match waiting.member(context).await {
-        Some(context) => member(context, route, request, body).await,
-        None => Err(ApiError::no_cluster(waiting.why_no_member())),
+        Some(context) => handle_on_member(context, route, request, body).await,
+        None => Err(ApiError::no_cluster(waiting.non_member_reason())),
     }
 }
 
-async fn member(
+async fn handle_on_member(
     context: &Context,
     route: &Route,
     request: &mut ApiRequest<'_>,
@@ -353,21 +361,21 @@ async fn member(
     }
     // If the body decides whether a request writes, the handler performs the checks that depend on it.
     if route.writes == Writes::Yes
-        && let Some(elsewhere) = context.send_elsewhere(request)?
+        && let Some(elsewhere) = context.leader_redirect(request)?
     {
         return Ok(elsewhere);
     }
     read_parameters(route, request)?;
-    request.asker = context.cluster.access.seen_from(request.asker, request.client.address());
-    let response = pin!(admitted(context, route, request, body));
+    request.caller = context.cluster.access.with_address(request.caller, request.client.address());
+    let response = pin!(authorize_and_run(context, route, request, body));
     if request.client.agent().is_none() {
         return response.await;
     }
-    outpaced::for_agent(context, outpaced::is_current_read(context, route, request), response).await
+    outpaced::respond_to_agent(context, outpaced::is_current_read(context, route, request), response).await
 }
 
 /// Checks the permissions of the client, and runs the handler.
-async fn admitted(
+async fn authorize_and_run(
     context: &Context,
     route: &Route,
     request: &ApiRequest<'_>,
@@ -375,46 +383,46 @@ async fn admitted(
 ) -> Result<Response<Body>, ApiError> {
     let admitted = context.admit(route, request).await?;
     let response = match route.handler {
-        Handler::Query(query) => query::answer(context, request, query(request)?).await,
-        Handler::Member(answer) | Handler::Node { member: answer, .. } => answer(context, request, body).await,
+        Handler::Query(query) => query::handle(context, request, query(request)?).await,
+        Handler::Member(reply) | Handler::Node { member: reply, .. } => reply(context, request, body).await,
         // These requests are about the host that answers them, which is not that of the client.
         Handler::Agent(_) | Handler::Change if request.client.agent().is_some() => {
             Err(ApiError::forbidden("only the host itself answers requests about it"))
         }
-        Handler::Agent(answer) => answer(context.of_agent(), request, body).await,
-        Handler::Change => Box::pin(postpone::answer(context, request, body)).await,
-        Handler::Process(answer) => answer(NodeState::Member(context), request),
+        Handler::Agent(reply) => reply(context.agent_context(), request, body).await,
+        Handler::Change => Box::pin(postpone::apply_or_queue(context, request, body)).await,
+        Handler::Process(reply) => reply(NodeState::Member(context), request),
     }?;
-    context.admit_answer(route, request, admitted)?;
+    context.admit_response(route, request, admitted)?;
     Ok(response)
 }
 
 /// Handles a request on an agent: those about the host here, and all others on a server.
-async fn without_server(
+async fn handle_on_agent(
     agent: &AgentNode,
     route: &Route,
     request: &mut ApiRequest<'_>,
     body: Upload,
 ) -> Result<Response<Body>, ApiError> {
     // By these requests the host acts for itself, so its clients must not send them in its name.
-    if route.template().starts_with(OF_AGENTS) {
+    if route.template().starts_with(AGENT_PATH_PREFIX) {
         return Err(ApiError::forbidden("only the host itself may send this request"));
     }
     // A server cannot distinguish the clients of an agent.
     if route.acl == Acl::Administrator && !matches!(request.client, Client::Local(_)) {
-        return Err(rights::only_for_administrators(&agent.host, "do this", ""));
+        return Err(permissions::only_for_administrators(&agent.host, "do this", ""));
     }
     // All but `forward` are on the heap, so that a blocking query stays small.
     match route.handler {
-        Handler::Process(answer) => answer(NodeState::Agent(agent), request),
-        Handler::Agent(answer) => {
+        Handler::Process(response) => response(NodeState::Agent(agent), request),
+        Handler::Agent(response) => {
             read_parameters(route, request)?;
             Box::pin(agent.admit(route, request)).await?;
-            answer(agent.of_agent(), request, body).await
+            response(agent.agent_context(), request, body).await
         }
-        Handler::Change => Box::pin(postpone::answer(agent, request, body)).await,
+        Handler::Change => Box::pin(postpone::apply_or_queue(agent, request, body)).await,
         // A server would leave the cluster itself.
-        Handler::Member(_) if route.template() == LEAVE => {
+        Handler::Member(_) if route.template() == LEAVE_PATH => {
             Box::pin(agent.admit(route, request)).await?;
             Box::pin(agent.leave(request, body)).await
         }
@@ -422,20 +430,20 @@ async fn without_server(
             Ok(issuer::refuse_clear_text())
         }
         // These form or join a cluster.
-        Handler::Node { .. } if route.template() == JOIN => {
+        Handler::Node { .. } if route.template() == JOIN_PATH => {
             Box::pin(entry::join_from_agent(agent, route, request, body)).await
         }
-        Handler::Node { .. } if route.method != RouteMethod::Get => Err(entry::uses_cluster()),
+        Handler::Node { .. } if route.method != RouteMethod::Get => Err(entry::already_joined_error()),
         Handler::Query(_) | Handler::Member(_) | Handler::Node { .. } => forward(agent, route, request, body).await,
     }
 }
 
 /// Checks the parameters that several routes have.
 fn read_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Result<(), ApiError> {
-    if route.reads != Reads::Nothing && route.writes != Writes::BodyDecides {
+    if route.reads != ReadParams::Ignored && route.writes != Writes::BodyDecides {
         request.options = request.query.read_options(request.headers)?;
     }
-    if let Some(named) = request.query.first(DC.name).filter(|_| route.takes(DC)) {
+    if let Some(named) = request.query.first(DC.name).filter(|_| route.has_param(DC)) {
         check_datacenter(named, request.datacenter)?;
     }
     Ok(())
@@ -443,14 +451,14 @@ fn read_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Result<(), Ap
 
 /// Returns Consul's response to a path that contains `//`, `.` or `..`, or non-printable characters. Returns `None` if the path is clean,
 /// or if it contains a key literally.
-fn unclean(strict: bool, parts: &Parts, decoded: &[u8]) -> Option<Response<Body>> {
+fn unclean_path_response(strict: bool, parts: &Parts, decoded: &[u8]) -> Option<Response<Body>> {
     let refused = strict && !path::printable(decoded);
     let clean = path::cleaned(decoded);
     if (!refused && clean.is_none()) || is_literal(parts, decoded) {
         return None;
     }
     match clean {
-        Some(clean) if !refused => Some(moved(parts, &clean)),
+        Some(clean) if !refused => Some(permanent_redirect(parts, &clean)),
         Some(_) | None => Some(ApiError::BadPath.respond(false)),
     }
 }
@@ -458,10 +466,10 @@ fn unclean(strict: bool, parts: &Parts, decoded: &[u8]) -> Option<Response<Body>
 /// Returns whether the path is used unchanged. Keys from a transaction or an import may contain any characters, and so may ids and
 /// names of the catalog, which are set in bodies. Consul redirects an escaped slash in a key, so keys need a parameter for this.
 fn is_literal(parts: &Parts, decoded: &[u8]) -> bool {
-    match router::names(decoded) {
-        Names::None => false,
-        Names::Keys => QueryString::parse(parts.uri.query()).is_ok_and(|query| query.has(LITERAL)),
-        Names::Others => path::cleaned(parts.uri.path().as_bytes()).is_none(),
+    match router::path_param_kind(decoded) {
+        PathParamKind::None => false,
+        PathParamKind::Keys => QueryString::parse(parts.uri.query()).is_ok_and(|query| query.has(LITERAL)),
+        PathParamKind::Others => path::cleaned(parts.uri.path().as_bytes()).is_none(),
     }
 }
 
@@ -472,7 +480,7 @@ fn with_slash(path: &[u8]) -> Vec<u8> {
 }
 
 /// Returns a 301 to the cleaned path, with the short HTML page that Go's mux sends with it.
-fn moved(parts: &Parts, path: &[u8]) -> Response<Body> {
+fn permanent_redirect(parts: &Parts, path: &[u8]) -> Response<Body> {
     let mut location = path::escape_path(path);
     if let Some(query) = parts.uri.query() {
         location = format!("{location}?{query}");
@@ -502,23 +510,23 @@ mod tests {
     }
 
     fn text(response: Response<Body>) -> String {
-        let (Body::Whole(bytes) | Body::New(bytes)) = response.into_body() else { panic!("a stream") };
+        let (Body::Full(bytes) | Body::Unaccounted(bytes)) = response.into_body() else { panic!("a stream") };
         String::from_utf8(bytes.to_vec()).unwrap()
     }
 
     #[test]
-    fn a_path_that_is_not_clean_is_moved_as_go_moves_it() {
-        let response = moved(&parts("GET", "/v1/kv/ckv/../ckv/a?x=1&y='"), b"/v1/kv/ckv/a");
+    fn a_non_canonical_path_is_redirected_like_in_go() {
+        let response = permanent_redirect(&parts("GET", "/v1/kv/ckv/../ckv/a?x=1&y='"), b"/v1/kv/ckv/a");
         assert_eq!(response.status(), status::MOVED);
         assert_eq!(response.headers()[LOCATION], "/v1/kv/ckv/a?x=1&y='");
         assert_eq!(response.headers()[CONTENT_TYPE], "text/html; charset=utf-8");
         let page = "<a href=\"/v1/kv/ckv/a?x=1&amp;y=&#39;\">Moved Permanently</a>.\n\n";
         assert_eq!(text(response), page);
-        let response = moved(&parts("PUT", "/v1/kv/ckv//dbl"), b"/v1/kv/ckv/dbl");
+        let response = permanent_redirect(&parts("PUT", "/v1/kv/ckv//dbl"), b"/v1/kv/ckv/dbl");
         assert!(!response.headers().contains_key(CONTENT_TYPE));
         assert_eq!(text(response), "");
         assert_eq!(with_slash(b"/v1/kv"), b"/v1/kv/");
-        let response = moved(&parts("GET", "/ui"), &with_slash(b"/ui"));
+        let response = permanent_redirect(&parts("GET", "/ui"), &with_slash(b"/ui"));
         assert_eq!(response.headers()[LOCATION], "ui/", "relative, for proxies that add a path");
     }
 
@@ -527,7 +535,7 @@ mod tests {
         let status = |strict, uri| {
             let parts = parts("GET", uri);
             let decoded = path::unescape(parts.uri.path().as_bytes(), false).unwrap();
-            unclean(strict, &parts, &decoded).map(|response| response.status().as_u16())
+            unclean_path_response(strict, &parts, &decoded).map(|response| response.status().as_u16())
         };
         let table = [
             ("/v1/kv/a/b", None),

@@ -27,18 +27,19 @@ pub(crate) fn check(node: &NodeState<'_>, client: &Client, parts: &Parts) -> Res
     }
     // Only programs on this host, including its browser, can reach a loopback address, and their own address is a loopback address, too.
     if client.address().is_some_and(|address| address.to_canonical().is_loopback())
-        && let Some(host) = parts.headers.get_all(HOST).iter().map(text).find(|host| !is_known(node, name_of(host)))
+        && let Some(host) =
+            parts.headers.get_all(HOST).iter().map(text).find(|host| !is_known_host(node, strip_port(host)))
     {
-        node.host().refused().unknown_host.inc();
+        node.host().refusal_metrics().unknown_host.inc();
         return Err(ApiError::forbidden(format!(
             "{:?} is not an allowed host name of this node; use localhost or an address, or add the name to \
                  `http.allowed_hosts` in the configuration of this node",
-            name_of(host)
+            strip_port(host)
         )));
     }
     let only_reads = matches!(parts.method, Method::GET | Method::HEAD | Method::OPTIONS);
-    if !only_reads && let Some(origin) = foreign_origin(&parts.headers, &node.host().limits.now().allowed_hosts) {
-        node.host().refused().foreign_page.inc();
+    if !only_reads && let Some(origin) = foreign_origin(&parts.headers, &node.host().limits.current().allowed_hosts) {
+        node.host().refusal_metrics().cross_origin.inc();
         return Err(ApiError::forbidden(format!(
             "web pages of {origin} may not change anything here; if that is intended, add their host name to \
                  `http.allowed_hosts` in the configuration of this node"
@@ -53,23 +54,23 @@ fn text(value: &HeaderValue) -> &str {
 }
 
 /// Returns the host without its port.
-fn name_of(host: &str) -> &str {
+fn strip_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
         Some(_) | None => host,
     }
 }
 
-fn is_known(node: &NodeState<'_>, name: &str) -> bool {
+fn is_known_host(node: &NodeState<'_>, name: &str) -> bool {
     let name = name.strip_suffix('.').unwrap_or(name);
     let is_name = |other: &str| other.eq_ignore_ascii_case(name);
     let advertised = || node.host().config.advertise.parse::<Uri>().ok()?.host().map(is_name);
     cannot_be_rebound(name)
-        || node.host().limits.now().allowed_hosts.iter().any(|allowed| allowed == "*" || is_name(allowed))
+        || node.host().limits.current().allowed_hosts.iter().any(|allowed| allowed == "*" || is_name(allowed))
         || is_name(&node.host().node_name)
         || advertised() == Some(true)
-        || is_of_issuer(node, name)
-        || fs::read_to_string(HOSTS_FILE).is_ok_and(|hosts| defines(&hosts, name))
+        || is_issuer_host(node, name)
+        || fs::read_to_string(HOSTS_FILE).is_ok_and(|hosts| hosts_file_defines(&hosts, name))
 }
 
 /// Returns the tenant to which the host of this request is reserved, if there is one.
@@ -77,7 +78,7 @@ pub(crate) fn tenant(node: &NodeState<'_>, headers: &HeaderMap) -> Option<String
     let NodeState::Member(context) = node else { return None };
     let host = text(headers.get(HOST)?);
     // Most clients use an address or a short name, which cannot belong to a tenant.
-    if cannot_be_rebound(name_of(host)) {
+    if cannot_be_rebound(strip_port(host)) {
         return None;
     }
     let tenants = context.cluster.issuer.records().tenants().ok()?;
@@ -85,7 +86,7 @@ pub(crate) fn tenant(node: &NodeState<'_>, headers: &HeaderMap) -> Option<String
 }
 
 /// Returns whether this is the host name of a tenant. A proxy on this host forwards the name that verifiers use for the tenant.
-fn is_of_issuer(node: &NodeState<'_>, name: &str) -> bool {
+fn is_issuer_host(node: &NodeState<'_>, name: &str) -> bool {
     let NodeState::Member(context) = node else { return false };
     let tenants = context.cluster.issuer.records().tenants();
     tenants.is_ok_and(|tenants| tenants.list.iter().any(|tenant| tenant.host().eq_ignore_ascii_case(name)))
@@ -104,7 +105,7 @@ fn cannot_be_rebound(name: &str) -> bool {
 }
 
 /// Returns whether a file in the format of `/etc/hosts` defines this name.
-fn defines(hosts: &str, name: &str) -> bool {
+fn hosts_file_defines(hosts: &str, name: &str) -> bool {
     hosts.lines().any(|line| {
         let line = line.split('#').next().unwrap_or_default();
         let mut words = line.split_ascii_whitespace();
@@ -117,7 +118,7 @@ fn defines(hosts: &str, name: &str) -> bool {
 fn foreign_origin<'h>(headers: &'h HeaderMap, allowed: &[String]) -> Option<&'h str> {
     let origin = headers.get(ORIGIN).map(text);
     let host = origin.and_then(|origin| origin.split_once("://")).map(|(_, host)| host);
-    if host.is_some_and(|host| allowed.iter().any(|allowed| allowed.eq_ignore_ascii_case(name_of(host)))) {
+    if host.is_some_and(|host| allowed.iter().any(|allowed| allowed.eq_ignore_ascii_case(strip_port(host)))) {
         return None;
     }
     let foreign = Some(origin.filter(|origin| *origin != "null").unwrap_or("another site"));
@@ -129,14 +130,14 @@ fn foreign_origin<'h>(headers: &'h HeaderMap, allowed: &[String]) -> Option<&'h 
         // Browsers send this header only to https and to this host. Behind a proxy, `Host` may be the name that the proxy uses for this
         // node.
         None => match origin {
-            Some(origin) if !is_same(origin, headers.get(HOST).map(text)) => foreign,
+            Some(origin) if !is_same_origin(origin, headers.get(HOST).map(text)) => foreign,
             Some(_) | None => None,
         },
     }
 }
 
 /// Returns whether a page of this origin is served under this `Host`.
-fn is_same(origin: &str, host: Option<&str>) -> bool {
+fn is_same_origin(origin: &str, host: Option<&str>) -> bool {
     let Some((scheme, at)) = origin.split_once("://") else { return false };
     let usual_port = if scheme == "https" { ":443" } else { ":80" };
     let without = |host: &str| host.strip_suffix(usual_port).unwrap_or(host).to_ascii_lowercase();
@@ -148,9 +149,9 @@ mod tests {
     use super::*;
 
     /// Some headers of a request.
-    type Lines = [(&'static str, &'static str)];
+    type HeaderPairs = [(&'static str, &'static str)];
 
-    fn headers(lines: &Lines) -> HeaderMap {
+    fn headers(lines: &HeaderPairs) -> HeaderMap {
         lines.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
     }
 
@@ -169,17 +170,17 @@ mod tests {
     fn a_host_is_compared_without_its_port() {
         let table = [("a.example:8500", "a.example"), ("a.example", "a.example"), ("[::1]:8500", "[::1]")];
         for (host, name) in table {
-            assert_eq!(name_of(host), name);
+            assert_eq!(strip_port(host), name);
         }
-        assert!(cannot_be_rebound(name_of("[::1]")));
+        assert!(cannot_be_rebound(strip_port("[::1]")));
     }
 
     #[test]
     fn names_of_the_hosts_file_are_known() {
         let hosts = "127.0.0.1 localhost\n# 127.0.0.1 off.example\n127.0.1.1\tn1.example.net n1 # spare.example\nbad b.example\n";
-        assert!(defines(hosts, "N1.example.net"));
+        assert!(hosts_file_defines(hosts, "N1.example.net"));
         for name in ["off.example", "spare.example", "b.example", "127.0.1.1", "example.net"] {
-            assert!(!defines(hosts, name), "{name}");
+            assert!(!hosts_file_defines(hosts, name), "{name}");
         }
     }
 
@@ -187,7 +188,7 @@ mod tests {
     fn only_pages_of_other_origins_are_foreign() {
         let allowed = ["portal.example".to_owned()];
         let (host, proxied) = (("host", "localhost:8500"), ("host", "konsul.example"));
-        let table: [(&Lines, Option<&str>); 16] = [
+        let table: [(&HeaderPairs, Option<&str>); 16] = [
             // Clients that are not browsers.
             (&[host], None),
             (&[], None),

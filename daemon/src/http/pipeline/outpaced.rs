@@ -17,7 +17,7 @@ pub(super) fn is_current_read(context: &Context, route: &Route, request: &ApiReq
 }
 
 /// Returns the response for an agent. A current read does not wait for a server that is outpaced or cannot store entries.
-pub(super) async fn for_agent(
+pub(super) async fn respond_to_agent(
     context: &Context,
     is_current_read: bool,
     response: Pin<&mut impl Future<Output = ApiResult>>,

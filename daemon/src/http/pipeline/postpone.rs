@@ -5,17 +5,17 @@ use crate::acl::Caller;
 use crate::clock::Timestamp;
 use crate::http::change::Change;
 use crate::http::context::{AgentNode, ApiRequest, Context};
-use crate::http::local_view::rights::RightsChecker;
+use crate::http::local_view::permissions::PermissionChecker;
+use crate::http::permissions;
 use crate::http::protocol::client::{Client, Process};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, name};
 use crate::http::protocol::query::{QueryString, ReadOptions};
 use crate::http::protocol::upload::Upload;
-use crate::http::proxy::pending::{NotStored, PendingChange, PendingChanges};
+use crate::http::proxy::pending::{EnqueueError, PendingChange, PendingChanges};
 use crate::http::proxy::relay::has_leader;
-use crate::http::rights;
 use crate::http::routes::agent::change;
-use crate::http::servers::{AgentContext, Answer, HostChange};
+use crate::http::servers::{AgentContext, ApiFuture, HostChange};
 use crate::raft::Consistency;
 use crate::telemetry::chain;
 use crate::upstream::{self, Reach};
@@ -29,14 +29,14 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// Pause between two attempts to find a server.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A running check learns of a report within this time, which does not include writing it to the catalog.
-const REPORT_MAX: Duration = Duration::from_millis(500);
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// For this time after a server has lost its leader, a request waits for the election. Later ones are stored at once.
-const ELECTION_MAX: Duration = Duration::from_secs(5);
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The steps that differ between a server and an agent.
-pub(crate) trait Postpones: Sync {
+pub(crate) trait ChangeBackend: Sync {
     fn context(&self) -> AgentContext<'_>;
 
     fn pending(&self) -> &PendingChanges;
@@ -45,15 +45,15 @@ pub(crate) trait Postpones: Sync {
     fn may_write_now(&self) -> bool;
 
     /// Returns whether the stored changes can be made now.
-    fn finds_leader(&self) -> BoxFuture<'_, bool>;
+    fn reaches_leader(&self) -> BoxFuture<'_, bool>;
 
     /// Refuses a client by its last known permissions. Returns whether they are known.
-    fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> Answer<'a, bool>;
+    fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> ApiFuture<'a, bool>;
 }
 
-impl Postpones for AgentNode {
+impl ChangeBackend for AgentNode {
     fn context(&self) -> AgentContext<'_> {
-        self.of_agent()
+        self.agent_context()
     }
 
     fn pending(&self) -> &PendingChanges {
@@ -61,21 +61,21 @@ impl Postpones for AgentNode {
     }
 
     fn may_write_now(&self) -> bool {
-        expects_leader(self) && self.upstream.no_copy().initialized()
+        expects_leader(self) && self.upstream.confirmed_original().initialized()
     }
 
-    fn finds_leader(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async move { expects_leader(self) || finds_server(self).await })
+    fn reaches_leader(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move { expects_leader(self) || reaches_server(self).await })
     }
 
-    fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> Answer<'a, bool> {
-        Box::pin(self.judge(request, changes))
+    fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> ApiFuture<'a, bool> {
+        Box::pin(self.authorize_pending(request, changes))
     }
 }
 
-impl Postpones for Context {
+impl ChangeBackend for Context {
     fn context(&self) -> AgentContext<'_> {
-        self.of_agent()
+        self.agent_context()
     }
 
     fn pending(&self) -> &PendingChanges {
@@ -83,23 +83,23 @@ impl Postpones for Context {
     }
 
     fn may_write_now(&self) -> bool {
-        let contact = self.contact();
+        let contact = self.leader_contact();
         let uptime = || self.host.clock.now().since(Timestamp::from_start(Duration::ZERO));
-        contact.known_leader || contact.since_heard.unwrap_or_else(uptime) < ELECTION_MAX
+        contact.known_leader || contact.since_heard.unwrap_or_else(uptime) < ELECTION_WAIT_MAX
     }
 
-    fn finds_leader(&self) -> BoxFuture<'_, bool> {
+    fn reaches_leader(&self) -> BoxFuture<'_, bool> {
         // The permit also brings the state up to date, by which the changes are authorized and their rows are found.
-        Box::pin(async move { self.contact().known_leader && self.view(Consistency::Leader).await.is_ok() })
+        Box::pin(async move { self.leader_contact().known_leader && self.view(Consistency::Leader).await.is_ok() })
     }
 
-    fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> Answer<'a, bool> {
+    fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> ApiFuture<'a, bool> {
         Box::pin(async move {
             // A fenced server gets no view, and must not acknowledge anything.
             let rows = self.view(Consistency::Stale).await?;
-            let guard = self.cluster.access.guard(request.asker, &rows)?;
-            if !guard.is_open() {
-                RightsChecker { guard, rows, host: &self.host.node_name }.check(changes)?;
+            let guard = self.cluster.access.guard(request.caller, &rows)?;
+            if !guard.allows_all() {
+                PermissionChecker { guard, rows, host: &self.host.node_name }.check(changes)?;
             }
             Ok(true)
         })
@@ -107,16 +107,16 @@ impl Postpones for Context {
 }
 
 /// Makes the changes that a request describes. If no server can take them, they wait.
-pub(super) async fn answer(node: &impl Postpones, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn apply_or_queue(node: &impl ChangeBackend, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let changes = change::read(request, body).await?;
     // Older changes of the same service come first.
     let others_wait = !node.pending().is_empty();
-    let now = || change::make(node.context(), request, &changes);
+    let now = || change::apply(node.context(), request, &changes);
     let answered = if !others_wait && node.may_write_now() {
         Some(now().await)
     } else if let [Change::Report { .. }] = changes[..] {
         // Otherwise the time limit of a running check would expire during the outage.
-        timeout(REPORT_MAX, now()).await.ok()
+        timeout(REPORT_TIMEOUT, now()).await.ok()
     } else {
         None
     };
@@ -128,17 +128,17 @@ pub(super) async fn answer(node: &impl Postpones, request: &ApiRequest<'_>, body
     let wanted: Vec<HostChange<'_>> = changes.iter().map(HostChange::Requested).collect();
     let is_judged = node.authorize(request, &wanted).await?;
     changes.iter().flat_map(Change::checks).try_for_each(|check| node.context().agent.refuse_unavailable(check))?;
-    let token = rights::token(&request.query, request.headers);
+    let token = permissions::token(&request.query, request.headers);
     let token = token.map(|token| String::from_utf8_lossy(token).into_owned());
     let is_local = matches!(request.client, Client::Local(_));
     let pending = changes.into_iter().map(|change| PendingChange { change, token: token.clone(), is_local, is_judged });
     if let Err(error) = node.pending().add(pending.collect()).await {
-        if let NotStored::File(_) = error {
+        if let EnqueueError::File(_) = error {
             tracing::warn!(error = chain(&error), "a change was refused: no server answers, and it was not stored");
         }
         return Err(ApiError::NoServer { why: error.to_string() });
     }
-    let mut response = headers::nothing();
+    let mut response = headers::empty_ok();
     response.headers_mut().insert(name::PENDING, HeaderValue::from_static("1"));
     Ok(response)
 }
@@ -152,14 +152,14 @@ fn expects_leader(agent: &AgentNode) -> bool {
 }
 
 /// Makes the changes that wait, whenever a server answers, until this future is dropped.
-pub(crate) async fn make_pending(node: &impl Postpones) {
+pub(crate) async fn replay_pending(node: &impl ChangeBackend) {
     loop {
-        let mut changes = node.pending().first().await;
+        let mut changes = node.pending().next_batch().await;
         let count = changes.len();
-        if !node.finds_leader().await {
+        if !node.reaches_leader().await {
             changes.clear();
         } else {
-            let are_settled = join_all(changes.iter().map(|change| settle(node, change))).await;
+            let are_settled = join_all(changes.iter().map(|change| try_replay(node, change))).await;
             // Those without a result are repeated, which has no other effect.
             let mut are_settled = are_settled.into_iter();
             changes.retain(|_| are_settled.next() == Some(true));
@@ -169,14 +169,14 @@ pub(crate) async fn make_pending(node: &impl Postpones) {
             node.pending().finish(changes).await;
         }
         if !is_complete {
-            sleep(PAUSE.mul_f64(rand::random_range(0.75..1.25))).await;
+            sleep(RETRY_DELAY.mul_f64(rand::random_range(0.75..1.25))).await;
         }
     }
 }
 
 /// Makes a change. Returns `false` if it has to be repeated, because no server has decided on it.
-async fn settle(node: &impl Postpones, pending: &PendingChange) -> bool {
-    match make(node, pending).await {
+async fn try_replay(node: &impl ChangeBackend, pending: &PendingChange) -> bool {
+    match replay(node, pending).await {
         Ok(_) => true,
         Err(error) if error.may_succeed_later() || error.is_unavailable() => false,
         Err(error) => {
@@ -193,11 +193,11 @@ async fn settle(node: &impl Postpones, pending: &PendingChange) -> bool {
 
 /// Returns whether a server that has a leader answers again. While this host is cut off, the last known permissions of clients count. They
 /// may have been revoked since.
-async fn finds_server(agent: &AgentNode) -> bool {
-    let question = upstream::request(Method::GET, "/v1/internal/agent/rights", Bytes::new());
-    let Ok(question) = question else { return false };
-    let answer = agent.upstream.holding(Duration::ZERO).ask(question).await;
-    let is_found = answer.is_ok_and(|answer| has_leader(&answer.into_parts().0));
+async fn reaches_server(agent: &AgentNode) -> bool {
+    let request = upstream::request(Method::GET, "/v1/internal/agent/rights", Bytes::new());
+    let Ok(request) = request else { return false };
+    let response = agent.upstream.with_wait(Duration::ZERO).call(request).await;
+    let is_found = response.is_ok_and(|response| has_leader(&response.into_parts().0));
     if is_found {
         agent.upstream.confirm();
     }
@@ -205,7 +205,7 @@ async fn finds_server(agent: &AgentNode) -> bool {
 }
 
 /// Makes a change as if its client requested it now.
-async fn make(node: &impl Postpones, pending: &PendingChange) -> ApiResult {
+async fn replay(node: &impl ChangeBackend, pending: &PendingChange) -> ApiResult {
     let client = if pending.is_local {
         Client::Local(Process { uid: 0, gid: 0, pid: None })
     } else {
@@ -219,14 +219,14 @@ async fn make(node: &impl Postpones, pending: &PendingChange) -> ApiResult {
     let query = QueryString::parse(None)?;
     let request = ApiRequest {
         client: &client,
-        asker: Caller::of(rights::who(&client, &query, &headers)),
+        caller: Caller::of(permissions::principal(&client, &query, &headers)),
         uri: &Uri::default(),
         headers: &headers,
-        rest: b"",
+        path_suffix: b"",
         query,
         datacenter: &node.context().host.datacenter.name(),
         node_name: &node.context().host.node_name,
         options: ReadOptions::default(),
     };
-    change::make(node.context(), &request, std::slice::from_ref(&pending.change)).await
+    change::apply(node.context(), &request, std::slice::from_ref(&pending.change)).await
 }

@@ -6,8 +6,8 @@ use crate::http::protocol::error::{ApiError, status};
 use crate::http::protocol::gzip;
 use crate::http::protocol::headers::{self, value};
 use crate::http::read::blocking::with_jitter;
-use crate::http::read::reader::{Opened, Recent};
-use crate::http::read::{Answer, Query, Question};
+use crate::http::read::reader::{CacheLookup, FinishedRead};
+use crate::http::read::{CallerQuery, Query, QueryResponse};
 use crate::http::validity::Validity;
 use crate::raft::{Consistency, ReadPermit};
 use hyper::Response;
@@ -15,37 +15,37 @@ use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTION
 use std::sync::Arc;
 use std::time::Instant;
 
-pub(super) async fn answer(
+pub(super) async fn handle(
     context: &Context,
     request: &ApiRequest<'_>,
     query: Arc<dyn Query>,
 ) -> Result<Response<Body>, ApiError> {
-    let tells_contact = query.tells_contact();
-    let question = Question { query, asker: request.asker, access: context.cluster.access.clone() };
+    let tells_contact = query.reports_last_contact();
+    let caller_query = CallerQuery { query, caller: request.caller, access: context.cluster.access.clone() };
     let permit = context.permit(request.options).await?;
     let is_of_agent = request.client.agent().is_some();
     let began = Instant::now();
     // How long the client's token is still valid.
-    let left = if is_of_agent || request.options.seen.is_some() {
+    let token_ttl = if is_of_agent || request.options.seen_index.is_some() {
         // Checked here, because the response may come from another client's equal query, and the token may have expired since.
-        let guard = question.guard(&context.cluster.consensus.view(&permit)?)?;
+        let guard = caller_query.guard(&context.cluster.consensus.view(&permit)?)?;
         guard.valid_for(context.host.clock.wall().as_millis())
     } else {
         None
     };
-    let Opened { at, index, answer } = match request.options.seen {
-        None => match look(context, &question, &permit)? {
+    let FinishedRead { state_index, index, response: reply } = match request.options.seen_index {
+        None => match try_inline_read(context, &caller_query, &permit)? {
             ReadAttempt::Small(opened) => opened,
-            ReadAttempt::Large => Box::pin(context.reader.open(question, permit, Arc::default())).await?,
+            ReadAttempt::Large => Box::pin(context.reader.open(caller_query, permit, Arc::default())).await?,
         },
         // On the heap, so that requests that do not wait stay small.
         Some(seen) => {
             let wait = with_jitter(request.options.wait);
             // If the token expires while its client waits, the wait ends then, and the permissions are checked again.
-            let wait = left.map_or(wait, |left| wait.min(left));
+            let wait = token_ttl.map_or(wait, |token_ttl| wait.min(token_ttl));
             let answered = tokio::select! {
                 biased;
-                answered = Box::pin(context.blocking.answer(question, &permit, seen, wait)) => answered?,
+                answered = Box::pin(context.blocking.wait_for_change(caller_query, &permit, seen, wait)) => answered?,
                 error = until_outdated(context, request), if has_age_limit(request) || !may_be_stale(context, request) => return Err(error),
             };
             if has_age_limit(request) {
@@ -55,14 +55,14 @@ pub(super) async fn answer(
             answered
         }
     };
-    let mut response = respond(context, request, answer)?;
+    let mut response = respond(context, request, reply)?;
     headers::index(response.headers_mut(), index);
     if tells_contact {
-        headers::contact_meta(response.headers_mut(), context.contact());
+        headers::add_last_contact(response.headers_mut(), context.leader_contact());
     }
     if is_of_agent {
-        let left = left.map(|left| left.saturating_sub(began.elapsed()));
-        Validity { state: at, left }.put(response.headers_mut());
+        let token_ttl = token_ttl.map(|token_ttl| token_ttl.saturating_sub(began.elapsed()));
+        Validity { state_index, token_ttl }.write_headers(response.headers_mut());
     }
     Ok(response)
 }
@@ -73,13 +73,14 @@ fn has_age_limit(request: &ApiRequest<'_>) -> bool {
 
 /// Whether the client accepts the state that this node has now.
 pub(super) fn may_be_stale(context: &Context, request: &ApiRequest<'_>) -> bool {
-    request.options.consistency(context.host.config.default_consistency, || context.contact()) == Consistency::Stale
+    request.options.consistency(context.host.config.default_consistency, || context.leader_contact())
+        == Consistency::Stale
 }
 
 /// Returns the error for a waiting client when this node misses changes, and the client does not accept that.
 async fn until_outdated(context: &Context, request: &ApiRequest<'_>) -> ApiError {
     loop {
-        let error = context.blocking.without_leader().await;
+        let error = context.blocking.until_leaderless().await;
         if !may_be_stale(context, request) {
             return error;
         }
@@ -89,32 +90,40 @@ async fn until_outdated(context: &Context, request: &ApiRequest<'_>) -> ApiError
 /// The result of a read on a thread that serves requests.
 enum ReadAttempt {
     /// The response, written now or taken from the cache.
-    Small(Opened),
+    Small(FinishedRead),
     /// The read would take too long for this thread.
     Large,
 }
 
-fn look(context: &Context, question: &Question, permit: &ReadPermit) -> Result<ReadAttempt, ApiError> {
+fn try_inline_read(
+    context: &Context,
+    caller_query: &CallerQuery,
+    permit: &ReadPermit,
+) -> Result<ReadAttempt, ApiError> {
     let view = context.cluster.consensus.view(permit)?;
-    let at = view.applied()?;
-    let guard = question.guard(&view)?;
-    let known = match context.reader.recent(question, &view, &guard)? {
-        Recent::Answer(index, answer) => return Ok(ReadAttempt::Small(Opened { at, index, answer })),
-        Recent::None(known) => known,
+    let state_index = view.applied()?;
+    let guard = caller_query.guard(&view)?;
+    let known = match context.reader.cached(caller_query, &view, &guard)? {
+        CacheLookup::Hit(index, response) => {
+            return Ok(ReadAttempt::Small(FinishedRead { state_index, index, response }));
+        }
+        CacheLookup::Miss(known) => known,
     };
-    let Some(look) = question.look(&view, &guard, 0, &context.host.limits)? else { return Ok(ReadAttempt::Large) };
-    let (index, answer) = look.into_answer();
-    context.reader.keep(question, known, &answer);
-    Ok(ReadAttempt::Small(Opened { at, index, answer }))
+    let Some(look) = caller_query.read_inline(&view, &guard, 0, &context.host.limits)? else {
+        return Ok(ReadAttempt::Large);
+    };
+    let (index, response) = look.into_response();
+    context.reader.cache(caller_query, known, &response);
+    Ok(ReadAttempt::Small(FinishedRead { state_index, index, response }))
 }
 
-fn respond(context: &Context, request: &ApiRequest<'_>, answer: Answer) -> Result<Response<Body>, ApiError> {
-    Ok(match answer {
-        Answer::Absent => headers::response(status::ABSENT, Body::EMPTY),
-        Answer::Json(body) => headers::ok(value::JSON, Body::Whole(body)),
-        Answer::Refused(why) => ApiError::refused(String::from(why)).respond(false),
-        Answer::Raw(body) => {
-            let mut response = headers::response(status::OK, Body::Whole(body));
+fn respond(context: &Context, request: &ApiRequest<'_>, reply: QueryResponse) -> Result<Response<Body>, ApiError> {
+    Ok(match reply {
+        QueryResponse::Absent => headers::response(status::ABSENT, Body::EMPTY),
+        QueryResponse::Json(body) => headers::ok(value::JSON, Body::Full(body)),
+        QueryResponse::Refused(why) => ApiError::refused(String::from(why)).respond(false),
+        QueryResponse::Raw(body) => {
+            let mut response = headers::response(status::OK, Body::Full(body));
             // The type of the value is unknown. A browser must neither guess it nor execute the value.
             let headers = response.headers_mut();
             headers.insert(CONTENT_TYPE, value::RAW);
@@ -122,11 +131,11 @@ fn respond(context: &Context, request: &ApiRequest<'_>, answer: Answer) -> Resul
             headers.insert(CONTENT_SECURITY_POLICY, value::SANDBOX);
             response
         }
-        Answer::Large(moment) => {
-            let may_be_shortened = moment.may_be_shortened();
-            let response = gzip::stream(request.headers, |packed| context.reader.large.send(moment, packed))?;
-            if may_be_shortened { headers::shortened(response) } else { response }
+        QueryResponse::Large(moment) => {
+            let may_be_shortened = moment.may_be_filtered();
+            let response = gzip::stream(request.headers, |packed| context.reader.large_responses.send(moment, packed))?;
+            if may_be_shortened { headers::mark_filtered(response) } else { response }
         }
-        Answer::Shortened(answer) => headers::shortened(respond(context, request, *answer)?),
+        QueryResponse::Filtered(reply) => headers::mark_filtered(respond(context, request, *reply)?),
     })
 }

@@ -60,7 +60,7 @@ impl Client {
     }
 
     /// Returns the name under which the requests of this client are counted against the rate limit.
-    pub(crate) fn limited_as(&self) -> String {
+    pub(crate) fn rate_limit_key(&self) -> String {
         match self {
             Client::Remote(address) | Client::Encrypted(address, _) => address.ip().to_string(),
             Client::Agent(host) => format!("host {}", host.name),
@@ -82,7 +82,7 @@ impl Client {
     }
 
     /// Describes the client for the audit if it has no token. Only the address is known of a client on the network.
-    pub(crate) fn who(&self) -> String {
+    pub(crate) fn audit_name(&self) -> String {
         match self {
             Client::Remote(_) | Client::Encrypted(..) => "http client".to_owned(),
             Client::Agent(host) => format!("agent {}", host.name),

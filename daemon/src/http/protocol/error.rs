@@ -3,9 +3,9 @@
 //! Consul returns 500 and plain text for nearly all errors, and clients match on the texts. So errors of Consul's endpoints have
 //! exactly Consul's texts (recorded pairs in `tests/wire`). Konsul's own endpoints return JSON and accurate status codes.
 
-use crate::acl::{AccessError, Denied, Missing};
+use crate::acl::{AccessError, Denied, MissingPermission};
 use crate::checks::CatalogError;
-use crate::go_format::object::Wrong;
+use crate::go_format::object::JsonError;
 use crate::http::limits::MemoryFull;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::headers::{self, name, value};
@@ -29,16 +29,16 @@ pub(crate) mod status {
     /// The object does not exist. The headers still contain the index to wait for.
     pub(crate) const ABSENT: StatusCode = StatusCode::NOT_FOUND;
     /// A transaction or atomic batch was rolled back.
-    pub(crate) const UNDONE: StatusCode = StatusCode::CONFLICT;
+    pub(crate) const ROLLED_BACK: StatusCode = StatusCode::CONFLICT;
     /// The cluster is unhealthy, and an operator has to act.
     pub(crate) const UNHEALTHY: StatusCode = StatusCode::TOO_MANY_REQUESTS;
     pub(crate) const NOT_READY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
     /// Redirects to the cleaned path.
     pub(crate) const MOVED: StatusCode = StatusCode::MOVED_PERMANENTLY;
     /// Redirects a browser to the web page.
-    pub(crate) const AT_PAGE: StatusCode = StatusCode::FOUND;
+    pub(crate) const REDIRECT_TO_UI: StatusCode = StatusCode::FOUND;
     /// Redirects the same request, including its body, to the leader.
-    pub(crate) const AT_LEADER: StatusCode = StatusCode::TEMPORARY_REDIRECT;
+    pub(crate) const REDIRECT_TO_LEADER: StatusCode = StatusCode::TEMPORARY_REDIRECT;
 }
 
 /// The result of a request's handler.
@@ -68,7 +68,7 @@ pub(crate) enum ApiError {
     #[error("ACL not found")]
     UnknownToken,
     /// The client lacks a permission. A header names the permission, and so does the text in those cases where Consul's does.
-    #[error("{denied}{}", if *.is_explained { format!(": Missing {}", of_agent(&.denied.missing)) } else { String::new() })]
+    #[error("{denied}{}", if *.is_explained { format!(": Missing {}", agent_denial_text(&.denied.missing)) } else { String::new() })]
     Denied { denied: Denied, is_explained: bool },
     /// A server refuses the request of an agent. If a permission is missing, a header names it.
     #[error("{text}")]
@@ -86,18 +86,18 @@ pub(crate) enum ApiError {
         #[source]
         source: hyper::Error,
     },
-    #[error("{doing} in {dir}")]
+    #[error("{operation} in {dir}")]
     WorkFile {
-        doing: &'static str,
+        operation: &'static str,
         dir: String,
         #[source]
         source: io::Error,
     },
     #[error("the response does not match the request; this is a bug in Konsul")]
     Unexpected { what: String },
-    #[error("{}", read_text(.0))]
+    #[error("{}", read_error_text(.0))]
     Read(#[from] ReadError),
-    #[error("{}", propose_text(.0))]
+    #[error("{}", propose_error_text(.0))]
     Propose(#[from] NotCommitted),
     #[error("{0}")]
     Transfer(TransferError),
@@ -110,7 +110,7 @@ pub(crate) enum ApiError {
          send fewer requests, or ask the operator to raise `http.rate_per_client` or to add this network to \
          `http.rate_exempt`"
     )]
-    TooOften { client: String, per_second: u32, wait_s: u32 },
+    RateLimited { client: String, per_second: u32, wait_s: u32 },
     #[error(
         "the body was not received in time: {bytes} bytes in {waited_s} s; send it faster, or raise \
          `http.transfer_timeout`"
@@ -127,12 +127,12 @@ pub(crate) enum ApiError {
         "{waiting} blocking queries are already waiting, which is the limit of {max}; retry later, or raise \
          `http.watches_max`"
     )]
-    Waiters { waiting: usize, max: usize },
+    TooManyWaiters { waiting: usize, max: usize },
 }
 
 /// Formats a missing permission as Consul's agents do: `service:write on web`.
-fn of_agent(missing: &Missing) -> String {
-    let Missing { resource, name, level, .. } = missing;
+fn agent_denial_text(missing: &MissingPermission) -> String {
+    let MissingPermission { resource, name, level, .. } = missing;
     let on = if name.is_empty() { "" } else { " on " };
     format!("{}:{}{on}{name}", resource.word(), level.word())
 }
@@ -140,11 +140,11 @@ fn of_agent(missing: &Missing) -> String {
 /// Every Consul client knows this text. An error may give a reason behind it.
 const NO_LEADER: &str = "No cluster leader";
 
-fn read_text(error: &ReadError) -> String {
+fn read_error_text(error: &ReadError) -> String {
     if let ReadError::NoLeader { .. } = error { NO_LEADER.to_owned() } else { error.to_string() }
 }
 
-fn propose_text(error: &NotCommitted) -> String {
+fn propose_error_text(error: &NotCommitted) -> String {
     if let NotCommitted::NoLeader { .. } = error { NO_LEADER.to_owned() } else { error.to_string() }
 }
 
@@ -193,8 +193,8 @@ impl From<CatalogError> for ApiError {
 }
 
 /// The body of a request has the wrong form. Consul's clients know this text.
-impl From<Wrong> for ApiError {
-    fn from(wrong: Wrong) -> ApiError {
+impl From<JsonError> for ApiError {
+    fn from(wrong: JsonError) -> ApiError {
         ApiError::bad_request(format!("Request decode failed: {wrong}"))
     }
 }
@@ -234,7 +234,7 @@ impl ApiError {
         ApiError::Text { status: StatusCode::FORBIDDEN, text: text.into() }
     }
 
-    pub(crate) fn absent(text: impl Into<Cow<'static, str>>) -> ApiError {
+    pub(crate) fn not_found(text: impl Into<Cow<'static, str>>) -> ApiError {
         ApiError::Text { status: StatusCode::NOT_FOUND, text: text.into() }
     }
 
@@ -246,7 +246,7 @@ impl ApiError {
         ApiError::Text { status: StatusCode::PAYLOAD_TOO_LARGE, text: text.into() }
     }
 
-    pub(crate) fn not_in_time(text: impl Into<Cow<'static, str>>) -> ApiError {
+    pub(crate) fn timed_out(text: impl Into<Cow<'static, str>>) -> ApiError {
         ApiError::Text { status: StatusCode::GATEWAY_TIMEOUT, text: text.into() }
     }
 
@@ -345,9 +345,10 @@ impl ApiError {
                 CompareError::Version { .. } => StatusCode::CONFLICT,
                 CompareError::Propose(_) | CompareError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
             },
-            ApiError::Waiters { .. } | ApiError::TooOften { .. } | ApiError::TooManyLogins | ApiError::Memory(_) => {
-                StatusCode::TOO_MANY_REQUESTS
-            }
+            ApiError::TooManyWaiters { .. }
+            | ApiError::RateLimited { .. }
+            | ApiError::TooManyLogins
+            | ApiError::Memory(_) => StatusCode::TOO_MANY_REQUESTS,
             ApiError::SlowBody { .. } => StatusCode::REQUEST_TIMEOUT,
         }
     }
@@ -357,7 +358,7 @@ impl ApiError {
         if let ApiError::Propose(NotCommitted::Busy { retry_after_s, .. }) = self {
             return Some(*retry_after_s);
         }
-        if let ApiError::TooOften { wait_s, .. } = self {
+        if let ApiError::RateLimited { wait_s, .. } = self {
             return Some(*wait_s);
         }
         if let ApiError::TooManyLogins = self {
@@ -365,7 +366,7 @@ impl ApiError {
         }
         let is_short = matches!(
             self,
-            ApiError::Waiters { .. }
+            ApiError::TooManyWaiters { .. }
                 | ApiError::Memory(_)
                 | ApiError::Text { status: StatusCode::SERVICE_UNAVAILABLE, .. }
         );
@@ -415,10 +416,10 @@ impl ApiError {
             headers.insert(name::UNPROCESSED, value::TRUE);
         }
         if let ApiError::Denied { denied, .. } = self {
-            headers.insert(name::MISSING, headers::text_value(&denied.missing.to_string()));
+            headers.insert(name::MISSING_PERMISSION, headers::text_value(&denied.missing.to_string()));
         }
         if let ApiError::DeniedByServer { missing: Some(missing), .. } = self {
-            headers.insert(name::MISSING, headers::text_value(missing));
+            headers.insert(name::MISSING_PERMISSION, headers::text_value(missing));
         }
         if let ApiError::Method { allow, .. } = self {
             headers.insert(ALLOW, headers::text_value(allow));
@@ -451,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_answer_names_the_time_to_retry() {
+    fn an_overload_response_has_retry_after() {
         let busy = ApiError::from(NotCommitted::Busy { in_flight_bytes: 9, max_bytes: 8, retry_after_s: 3 });
         let response = busy.respond(false);
         assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
@@ -459,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_endpoints_answer_json_errors() {
+    fn native_endpoints_return_json_errors() {
         let response = ApiError::Transfer(TransferError::Alone).respond(true);
         assert_eq!(response.status(), StatusCode::CONFLICT);
         assert_eq!(response.headers()[CONTENT_TYPE], "application/json");

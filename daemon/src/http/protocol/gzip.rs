@@ -14,29 +14,29 @@ use std::io::Write as _;
 const BYTES_MIN: usize = 1024;
 
 /// Returns the body of a response that is worth compressing, if the client accepts gzip. Servers may have compressed a forwarded response.
-pub(crate) fn worth_it(request: &HeaderMap, response: &Response<Body>) -> Option<Bytes> {
-    let (Body::Whole(bytes) | Body::New(bytes)) = response.body() else { return None };
+pub(crate) fn compressible_body(request: &HeaderMap, response: &Response<Body>) -> Option<Bytes> {
+    let (Body::Full(bytes) | Body::Unaccounted(bytes)) = response.body() else { return None };
     let is_packed = response.headers().contains_key(CONTENT_ENCODING);
     (bytes.len() >= BYTES_MIN && !is_packed && accepts(request)).then(|| bytes.clone())
 }
 
-pub(crate) fn packed(bytes: &[u8], effort: Compression) -> Vec<u8> {
+pub(crate) fn compress(bytes: &[u8], effort: Compression) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), effort);
     encoder.write_all(bytes).expect("a Vec takes everything");
     encoder.finish().expect("a Vec takes everything")
 }
 
 /// Replaces the body by its compressed form.
-pub(crate) fn replace(response: &mut Response<Body>, packed: Vec<u8>) {
+pub(crate) fn replace_body(response: &mut Response<Body>, compressed: Vec<u8>) {
     response.headers_mut().insert(CONTENT_ENCODING, value::GZIP);
-    *response.body_mut() = Body::from(packed);
+    *response.body_mut() = Body::from(compressed);
 }
 
 /// Returns 200 with JSON that is sent while it is produced. `send` starts that, compressed or not.
 pub(crate) fn stream(request: &HeaderMap, send: impl FnOnce(bool) -> Result<Body, MemoryFull>) -> ApiResult {
-    let packed = accepts(request);
-    let mut response = headers::ok(value::JSON, send(packed)?);
-    if packed {
+    let compressed = accepts(request);
+    let mut response = headers::ok(value::JSON, send(compressed)?);
+    if compressed {
         response.headers_mut().insert(CONTENT_ENCODING, value::GZIP);
     }
     Ok(response)
@@ -60,7 +60,7 @@ mod tests {
     use hyper::header::HeaderValue;
 
     #[test]
-    fn only_long_answers_are_compressed_for_clients_that_accept_it() {
+    fn only_long_responses_are_compressed_for_clients_that_accept_gzip() {
         let table = [
             ("gzip", true),
             ("deflate, gzip;q=0.5", true),
@@ -76,7 +76,7 @@ mod tests {
             for length in [BYTES_MIN - 1, BYTES_MIN] {
                 let response = headers::ok(value::JSON, Body::from(vec![b'1'; length]));
                 assert_eq!(
-                    worth_it(&headers, &response).is_some(),
+                    compressible_body(&headers, &response).is_some(),
                     expected && length == BYTES_MIN,
                     "{accepted} {length}"
                 );

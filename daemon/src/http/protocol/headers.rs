@@ -22,13 +22,13 @@ pub(crate) mod name {
     pub(crate) const ARCHIVE: HeaderName = HeaderName::from_static("x-konsul-archive");
     pub(crate) const SEGMENT: HeaderName = HeaderName::from_static("x-konsul-segment");
     /// The permission that a client lacks.
-    pub(crate) const MISSING: HeaderName = HeaderName::from_static("x-konsul-missing");
+    pub(crate) const MISSING_PERMISSION: HeaderName = HeaderName::from_static("x-konsul-missing");
     /// Marks a list from which elements are missing because the client lacks the permissions for them.
-    pub(crate) const SHORTENED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
+    pub(crate) const FILTERED_BY_ACLS: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
     /// The number of refusals that are missing from a list.
-    pub(crate) const FORGOTTEN: HeaderName = HeaderName::from_static("x-konsul-forgotten");
+    pub(crate) const DROPPED_REFUSALS: HeaderName = HeaderName::from_static("x-konsul-forgotten");
     /// The members whose refusals are missing from a list.
-    pub(crate) const UNREACHED: HeaderName = HeaderName::from_static("x-konsul-unreached");
+    pub(crate) const UNREACHED_MEMBERS: HeaderName = HeaderName::from_static("x-konsul-unreached");
     /// The beginning of the period that a list of refusals covers.
     pub(crate) const RECORDED_SINCE: HeaderName = HeaderName::from_static("x-konsul-recorded-since");
     pub(crate) const LEADER: HeaderName = HeaderName::from_static("x-leader");
@@ -36,7 +36,7 @@ pub(crate) mod name {
     /// Identifies the rows of a host.
     pub(crate) const HASH: HeaderName = HeaderName::from_static("x-konsul-hash");
     /// SHA-256 of the public key of the cluster's CA.
-    pub(crate) const PIN: HeaderName = HeaderName::from_static("x-konsul-pin");
+    pub(crate) const CA_PIN: HeaderName = HeaderName::from_static("x-konsul-pin");
     /// The addresses of all members, the leader first.
     pub(crate) const SERVERS: HeaderName = HeaderName::from_static("x-konsul-servers");
     /// Marks a response that has only those rows of a host that changed after this index.
@@ -44,15 +44,15 @@ pub(crate) mod name {
     /// How many connections of one host a server accepts.
     pub(crate) const CONNECTIONS: HeaderName = HeaderName::from_static("x-konsul-connections");
     /// The index of the state from which a response was read.
-    pub(crate) const STATE: HeaderName = HeaderName::from_static("x-konsul-state");
+    pub(crate) const STATE_INDEX: HeaderName = HeaderName::from_static("x-konsul-state");
     /// How long the client's token is still valid, in milliseconds.
     pub(crate) const VALID_FOR: HeaderName = HeaderName::from_static("x-konsul-valid-for");
     /// The index of the newest change that took permissions from clients.
-    pub(crate) const REVOKED: HeaderName = HeaderName::from_static("x-konsul-revoked");
+    pub(crate) const REVOCATION_INDEX: HeaderName = HeaderName::from_static("x-konsul-revoked");
     /// Identifies what an agent knows of the cluster.
     pub(crate) const CONTACTS: HeaderName = HeaderName::from_static("x-konsul-contacts");
     /// Identifies the permissions on which DNS replies depend.
-    pub(crate) const DNS_RIGHTS: HeaderName = HeaderName::from_static("x-konsul-dns-rights");
+    pub(crate) const DNS_PERMISSIONS: HeaderName = HeaderName::from_static("x-konsul-dns-rights");
     /// The name of the datacenter, for an agent.
     pub(crate) const DATACENTER: HeaderName = HeaderName::from_static("x-konsul-datacenter");
     /// The answering server did not begin the request of an agent, so another server may process it.
@@ -92,18 +92,18 @@ pub(crate) mod value {
 }
 
 /// Space for the headers of nearly every response, so that the map is allocated once.
-const HEADERS_USUAL: usize = 8;
+const HEADER_CAPACITY: usize = 8;
 
 /// Returns a response without headers.
 pub(crate) fn response(status: StatusCode, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
-    *response.headers_mut() = HeaderMap::with_capacity(HEADERS_USUAL);
+    *response.headers_mut() = HeaderMap::with_capacity(HEADER_CAPACITY);
     response
 }
 
 /// Returns 200 with an empty body.
-pub(crate) fn nothing() -> Response<Body> {
+pub(crate) fn empty_ok() -> Response<Body> {
     response(StatusCode::OK, Body::EMPTY)
 }
 
@@ -115,9 +115,9 @@ pub(crate) fn ok(content_type: HeaderValue, body: Body) -> Response<Body> {
 }
 
 /// Adds the headers of every read. A client that misses one of them ignores the others.
-pub(crate) fn read_meta(headers: &mut HeaderMap, answer: Index, contact: Contact) {
-    index(headers, answer);
-    contact_meta(headers, contact);
+pub(crate) fn add_query_meta(headers: &mut HeaderMap, query_index: Index, contact: Contact) {
+    index(headers, query_index);
+    add_last_contact(headers, contact);
 }
 
 /// Adds the index of a response.
@@ -127,8 +127,8 @@ pub(crate) fn index(headers: &mut HeaderMap, index: Index) {
 }
 
 /// Marks a list that was shortened because the client lacks permissions, as Consul does.
-pub(crate) fn shortened(mut response: Response<Body>) -> Response<Body> {
-    response.headers_mut().insert(name::SHORTENED, value::TRUE);
+pub(crate) fn mark_filtered(mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().insert(name::FILTERED_BY_ACLS, value::TRUE);
     response
 }
 
@@ -142,7 +142,7 @@ pub(crate) fn consistency(consistency: Consistency) -> HeaderValue {
 }
 
 /// Adds whether this node knows a leader, and for how long the leader may have had a newer state.
-pub(crate) fn contact_meta(headers: &mut HeaderMap, contact: Contact) {
+pub(crate) fn add_last_contact(headers: &mut HeaderMap, contact: Contact) {
     headers.insert(name::KNOWN_LEADER, if contact.known_leader { value::TRUE } else { value::FALSE });
     let last_contact_ms = millis(contact.age);
     let last_contact = if last_contact_ms == 0 { value::ZERO } else { HeaderValue::from(last_contact_ms) };
@@ -170,7 +170,7 @@ pub(crate) fn text_value(text: &str) -> HeaderValue {
 }
 
 /// Returns whether the request has this header with this value.
-pub(crate) fn says(headers: &HeaderMap, name: HeaderName, text: &str) -> bool {
+pub(crate) fn has_value(headers: &HeaderMap, name: HeaderName, text: &str) -> bool {
     headers.get(name).is_some_and(|value| value.as_bytes() == text.as_bytes())
 }
 
@@ -180,7 +180,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn the_names_are_those_of_the_api() {
+    fn header_names_match_the_api_crate() {
         use konsul_api::headers as api;
         for (ours, published) in [
             (name::INDEX, api::INDEX),
@@ -189,10 +189,10 @@ mod tests {
             (name::LEADER_REDIRECT, api::LEADER_REDIRECT),
             (name::LEADER, api::LEADER),
             (name::LEADER_URL, api::LEADER_URL),
-            (name::MISSING, api::MISSING_PERMISSION),
-            (name::SHORTENED, api::FILTERED_BY_ACLS),
-            (name::FORGOTTEN, api::DROPPED_REFUSALS),
-            (name::UNREACHED, api::UNREACHED_SERVERS),
+            (name::MISSING_PERMISSION, api::MISSING_PERMISSION),
+            (name::FILTERED_BY_ACLS, api::FILTERED_BY_ACLS),
+            (name::DROPPED_REFUSALS, api::DROPPED_REFUSALS),
+            (name::UNREACHED_MEMBERS, api::UNREACHED_SERVERS),
             (name::RECORDED_SINCE, api::RECORDED_SINCE),
             (name::ARCHIVE, konsul_api::archive::ARCHIVE_HEADER),
             (name::SEGMENT, konsul_api::archive::SEGMENT_HEADER),
@@ -202,15 +202,15 @@ mod tests {
     }
 
     #[test]
-    fn an_index_is_never_zero_and_a_contact_never_missing() {
+    fn the_index_header_is_never_zero_and_last_contact_is_always_set() {
         let mut headers = HeaderMap::new();
         let contact = Contact::default();
-        read_meta(&mut headers, Index::ZERO, contact);
+        add_query_meta(&mut headers, Index::ZERO, contact);
         assert_eq!(headers[name::INDEX], "1");
         assert_eq!(headers[name::KNOWN_LEADER], "false");
         assert_eq!(headers[name::LAST_CONTACT], "0");
         let contact = Contact::with_age(false, Duration::from_millis(1500));
-        read_meta(&mut headers, Index::new(7), contact);
+        add_query_meta(&mut headers, Index::new(7), contact);
         assert_eq!(headers[name::LAST_CONTACT], "1500");
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn number(out: &mut Vec<u8>, mut n: u64) {
 /// Writes a quoted string. Invalid UTF-8 becomes the replacement character; `<`, `>` and `&` are escaped, as in Go.
 pub(crate) fn string(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
-    if text.iter().all(|b| plain(*b)) {
+    if text.iter().all(|b| needs_no_escape(*b)) {
         out.extend_from_slice(text);
     } else {
         for chunk in text.utf8_chunks() {
@@ -34,7 +34,7 @@ pub(crate) fn string(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
 }
 
-fn plain(byte: u8) -> bool {
+fn needs_no_escape(byte: u8) -> bool {
     (0x20..0x7f).contains(&byte) && !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&')
 }
 
@@ -164,7 +164,7 @@ impl Indenter {
                     continue;
                 }
                 self.depth += 1;
-                line(out, self.depth);
+                indented_newline(out, self.depth);
             }
             match byte {
                 b'{' | b'[' => {
@@ -173,12 +173,12 @@ impl Indenter {
                 }
                 b'}' | b']' => {
                     self.depth -= 1;
-                    line(out, self.depth);
+                    indented_newline(out, self.depth);
                     out.push(byte);
                 }
                 b',' => {
                     out.push(byte);
-                    line(out, self.depth);
+                    indented_newline(out, self.depth);
                 }
                 b':' => out.extend_from_slice(b": "),
                 other => {
@@ -190,7 +190,7 @@ impl Indenter {
     }
 }
 
-fn line(out: &mut Vec<u8>, depth: usize) {
+fn indented_newline(out: &mut Vec<u8>, depth: usize) {
     out.push(b'\n');
     out.extend(std::iter::repeat_n(b' ', depth * 4));
 }
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
     use konsul_state::Index;
 
-    fn written(text: &[u8]) -> String {
+    fn quoted(text: &[u8]) -> String {
         let mut out = Vec::new();
         string(&mut out, text);
         String::from_utf8(out).unwrap()
@@ -208,10 +208,10 @@ mod tests {
 
     #[test]
     fn strings_are_escaped_as_go_escapes_them() {
-        assert_eq!(written(b"plain/key"), r#""plain/key""#);
-        assert_eq!(written(b"a\"b\\c\n\x01<&>\x7f"), "\"a\\\"b\\\\c\\n\\u0001\\u003c\\u0026\\u003e\x7f\"");
-        assert_eq!(written("é\u{2028}".as_bytes()), "\"é\\u2028\"");
-        assert_eq!(written(b"x\xff\xfey"), r#""x\ufffd\ufffdy""#);
+        assert_eq!(quoted(b"plain/key"), r#""plain/key""#);
+        assert_eq!(quoted(b"a\"b\\c\n\x01<&>\x7f"), "\"a\\\"b\\\\c\\n\\u0001\\u003c\\u0026\\u003e\x7f\"");
+        assert_eq!(quoted("é\u{2028}".as_bytes()), "\"é\\u2028\"");
+        assert_eq!(quoted(b"x\xff\xfey"), r#""x\ufffd\ufffdy""#);
     }
 
     #[test]
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_not_text_is_exact_in_a_member_of_its_own() {
+    fn a_non_utf8_key_gets_a_base64_field() {
         let written = |key: &[u8]| {
             let mut out = Vec::new();
             let (create_index, modify_index) = (Index::new(1), Index::new(1));
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn pretty_is_gos_indent_with_a_final_newline() {
+    fn pretty_json_is_indented_like_go_with_a_final_newline() {
         let compact = br#"[{"Key":"a:[,\"{","Tags":[],"Meta":{},"Value":null}]"#;
         let expected = "[\n    {\n        \"Key\": \"a:[,\\\"{\",\n        \"Tags\": [],\n        \"Meta\": {},\n        \"Value\": null\n    }\n]\n";
         assert_eq!(String::from_utf8(pretty(compact)).unwrap(), expected);

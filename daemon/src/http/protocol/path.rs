@@ -71,8 +71,8 @@ pub(crate) fn cleaned(path: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The characters that Go escapes in a query. It escapes fewer in a path.
-const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
-const IN_PATH: &AsciiSet = &IN_QUERY
+const QUERY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const PATH_ESCAPES: &AsciiSet = &QUERY_ESCAPES
     .remove(b'$')
     .remove(b'&')
     .remove(b'+')
@@ -85,12 +85,12 @@ const IN_PATH: &AsciiSet = &IN_QUERY
 
 /// Escapes a path like Go's `url.URL`.
 pub(crate) fn escape_path(path: &[u8]) -> String {
-    percent_encode(path, IN_PATH).to_string()
+    percent_encode(path, PATH_ESCAPES).to_string()
 }
 
 /// Escapes a text like Go's `url.QueryEscape`: a space becomes a plus.
 pub(crate) fn escape_query(text: &[u8], out: &mut String) {
-    out.push_str(&percent_encode(text, IN_QUERY).to_string().replace("%20", "+"));
+    out.push_str(&percent_encode(text, QUERY_ESCAPES).to_string().replace("%20", "+"));
 }
 
 #[cfg(test)]
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_cleaned_as_gos_mux_cleans_them() {
+    fn paths_are_cleaned_like_go() {
         let table = [
             ("/v1/kv/ckv//dbl", Some("/v1/kv/ckv/dbl")),
             ("/v1/kv/ckv/../ckv/a", Some("/v1/kv/ckv/a")),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn escaping_is_gos() {
+    fn urls_are_escaped_like_go() {
         assert_eq!(escape_path(b"/v1/kv/a b?c&d%\xc3"), "/v1/kv/a%20b%3Fc&d%25%C3");
         let mut out = String::new();
         escape_query(b"a b/&", &mut out);

@@ -11,9 +11,9 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 /// How long a blocking query waits by default.
-const WAIT_DEFAULT: Duration = Duration::from_secs(300);
+const QUERY_WAIT_DEFAULT: Duration = Duration::from_secs(300);
 /// The longest wait that a blocking query can request.
-const WAIT_MAX: Duration = Duration::from_secs(600);
+const QUERY_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// The decoded parameters in their original order.
 #[derive(Debug, Default)]
@@ -26,9 +26,9 @@ type Text<'r> = Cow<'r, [u8]>;
 /// The consistency that a request asks for, and whether it waits for a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReadOptions {
-    wish: RequestedConsistency,
+    requested_mode: RequestedConsistency,
     /// `?index=N`, N > 0: respond when the query's index is greater.
-    pub(crate) seen: Option<u64>,
+    pub(crate) seen_index: Option<u64>,
     /// How long to wait for a greater index, without the random addition.
     pub(crate) wait: Duration,
     /// The greatest age of a cached response that the client accepts while no server responds; `None`: any age.
@@ -37,14 +37,19 @@ pub(crate) struct ReadOptions {
 
 impl Default for ReadOptions {
     fn default() -> ReadOptions {
-        ReadOptions { wish: RequestedConsistency::Nothing, seen: None, wait: WAIT_DEFAULT, age_max: None }
+        ReadOptions {
+            requested_mode: RequestedConsistency::Unspecified,
+            seen_index: None,
+            wait: QUERY_WAIT_DEFAULT,
+            age_max: None,
+        }
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestedConsistency {
     /// The request names none, so the configured default applies.
-    Nothing,
+    Unspecified,
     Exactly(Consistency),
     /// `?max_stale=D`: a stale read if the last contact with the leader is at most D ago, else a read through the leader.
     StaleWithin(Duration),
@@ -73,7 +78,7 @@ impl<'r> QueryString<'r> {
     }
 
     /// Returns the first value unless it is empty.
-    pub(crate) fn given(&self, name: &str) -> Option<&[u8]> {
+    pub(crate) fn non_empty(&self, name: &str) -> Option<&[u8]> {
         self.first(name).filter(|value| !value.is_empty())
     }
 
@@ -104,7 +109,7 @@ impl<'r> QueryString<'r> {
     }
 
     /// Fails if more than one of these parameters is present. The error text contains the whole query, sorted and encoded again.
-    pub(crate) fn exclusive(&self, names: &[&str]) -> Result<(), ApiError> {
+    pub(crate) fn check_exclusive(&self, names: &[&str]) -> Result<(), ApiError> {
         if names.iter().filter(|name| self.has(name)).count() < 2 {
             return Ok(());
         }
@@ -124,22 +129,22 @@ impl<'r> QueryString<'r> {
 
     /// Returns the parameters for consistency and waiting, checked in Consul's order.
     pub(crate) fn read_options(&self, headers: &HeaderMap) -> Result<ReadOptions, ApiError> {
-        let wish = self.wish()?;
+        let requested_mode = self.requested_mode()?;
         let age_max = cache_control(headers)?.filter(|_| self.has("cached"));
-        let wait = match self.given("wait") {
+        let wait = match self.non_empty("wait") {
             None => 0,
             Some(text) => parse_duration(text).ok_or_else(|| ApiError::bad_request("Invalid wait time"))?,
         };
-        let seen = match self.given("index") {
+        let seen = match self.non_empty("index") {
             None => 0,
             Some(text) => parse_uint(text).map_err(|_| ApiError::bad_request("Invalid index"))?,
         };
-        Ok(ReadOptions { wish, seen: (seen > 0).then_some(seen), wait: wait_of(wait), age_max })
+        Ok(ReadOptions { requested_mode, seen_index: (seen > 0).then_some(seen), wait: clamp_wait(wait), age_max })
     }
 
-    fn wish(&self) -> Result<RequestedConsistency, ApiError> {
+    fn requested_mode(&self) -> Result<RequestedConsistency, ApiError> {
         if self.pairs.is_empty() {
-            return Ok(RequestedConsistency::Nothing);
+            return Ok(RequestedConsistency::Unspecified);
         }
         let named = self.named_consistency()?;
         let stale_within = self.max_stale()?;
@@ -156,7 +161,7 @@ impl<'r> QueryString<'r> {
             None if stale => RequestedConsistency::Exactly(Consistency::Stale),
             None if strong => RequestedConsistency::Exactly(Consistency::Strong),
             None if self.has("leader") || named.is_some() => RequestedConsistency::Exactly(Consistency::Leader),
-            None => RequestedConsistency::Nothing,
+            None => RequestedConsistency::Unspecified,
         })
     }
 
@@ -175,7 +180,7 @@ impl<'r> QueryString<'r> {
     }
 
     fn max_stale(&self) -> Result<Option<Duration>, ApiError> {
-        let Some(text) = self.given("max_stale") else { return Ok(None) };
+        let Some(text) = self.non_empty("max_stale") else { return Ok(None) };
         let nanos = parse_duration(text);
         let nanos = nanos.ok_or_else(|| ApiError::bad_request(format!("Invalid max_stale value {}", quoted(text))))?;
         Ok(u64::try_from(nanos).ok().filter(|nanos| *nanos > 0).map(Duration::from_nanos))
@@ -185,8 +190,8 @@ impl<'r> QueryString<'r> {
 impl ReadOptions {
     /// Returns the consistency to request from the gate.
     pub(crate) fn consistency(&self, default: Consistency, contact: impl FnOnce() -> Contact) -> Consistency {
-        match self.wish {
-            RequestedConsistency::Nothing => default,
+        match self.requested_mode {
+            RequestedConsistency::Unspecified => default,
             RequestedConsistency::Exactly(consistency) => consistency,
             RequestedConsistency::StaleWithin(max) => {
                 if contact().is_within(max) {
@@ -199,10 +204,10 @@ impl ReadOptions {
     }
 }
 
-fn wait_of(nanos: i64) -> Duration {
+fn clamp_wait(nanos: i64) -> Duration {
     match u64::try_from(nanos) {
-        Err(_) | Ok(0) => WAIT_DEFAULT,
-        Ok(nanos) => Duration::from_nanos(nanos).min(WAIT_MAX),
+        Err(_) | Ok(0) => QUERY_WAIT_DEFAULT,
+        Ok(nanos) => Duration::from_nanos(nanos).min(QUERY_WAIT_MAX),
     }
 }
 
@@ -278,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_fail_with_gos_text() {
+    fn invalid_numbers_have_the_error_text_of_go() {
         let table = [
             ("-1", "strconv.ParseUint: parsing \"-1\": invalid syntax"),
             ("", "strconv.ParseUint: parsing \"\": invalid syntax"),
@@ -295,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_gos() {
+    fn durations_are_parsed_like_go() {
         let table: [(&str, Option<i64>); 14] = [
             ("10s", Some(10_000_000_000)),
             ("1m30s", Some(90_000_000_000)),
@@ -324,9 +329,9 @@ mod tests {
         assert_eq!(options_of("index=5&wait=1h").wait, Duration::from_secs(600));
         assert_eq!(options_of("index=5&wait=-1s").wait, Duration::from_secs(300));
         assert_eq!(options_of("index=5&wait=2s").wait, Duration::from_secs(2));
-        assert_eq!(options_of("index=5").seen, Some(5));
-        assert_eq!(options_of("index=0").seen, None);
-        assert_eq!(options_of("index=").seen, None);
+        assert_eq!(options_of("index=5").seen_index, Some(5));
+        assert_eq!(options_of("index=0").seen_index, None);
+        assert_eq!(options_of("index=").seen_index, None);
         for (raw, error) in [
             ("index=abc", "Invalid index"),
             ("index=-1", "Invalid index"),
@@ -388,15 +393,15 @@ mod tests {
 
     #[test]
     fn conflicting_flags_show_the_query_sorted() {
-        let error = |raw, names: &[&str]| query(raw).exclusive(names).unwrap_err().to_string();
+        let error = |raw, names: &[&str]| query(raw).check_exclusive(names).unwrap_err().to_string();
         assert_eq!(error("recurse&cas=3", &["recurse", "cas"]), "Conflicting flags: cas=3&recurse=");
         let names = ["cas", "acquire", "release"];
         assert_eq!(error("cas=0&acquire=x&a b", &names), "Conflicting flags: a+b=&acquire=x&cas=0");
-        query("cas=0").exclusive(&names).unwrap();
+        query("cas=0").check_exclusive(&names).unwrap();
     }
 
     #[test]
-    fn only_our_datacenter_has_a_path() {
+    fn other_datacenters_are_refused() {
         check_datacenter(b"dc1", "dc1").unwrap();
         check_datacenter(b"", "dc1").unwrap();
         assert_eq!(check_datacenter(b"x", "dc1").unwrap_err().to_string(), "No path to datacenter");
@@ -412,7 +417,7 @@ mod tests {
                 && let Ok(query) = QueryString::parse(Some(text))
             {
                 drop(query.read_options(&HeaderMap::new()));
-                drop((query.uint("cas"), query.exclusive(&["stale", "consistent"])));
+                drop((query.uint("cas"), query.check_exclusive(&["stale", "consistent"])));
             }
             drop((parse_uint(bytes), quoted(bytes), parse_duration(bytes)));
             if let Some(path) = path::unescape(bytes, false) {

@@ -26,7 +26,10 @@ pub(crate) struct ClientQueues {
 
 impl ClientQueues {
     /// Waits until the request may be forwarded. Returns `None` if that takes too long.
-    pub(crate) fn turn<B>(&self, request: &Request<B>) -> impl Future<Output = Option<OwnedSemaphorePermit>> + use<B> {
+    pub(crate) fn acquire<B>(
+        &self,
+        request: &Request<B>,
+    ) -> impl Future<Output = Option<OwnedSemaphorePermit>> + use<B> {
         let names = [USER_AGENT, AUTHORIZATION, HeaderName::from_static("x-consul-token")];
         // For example `kv` or `session`.
         let family = request.uri().path().split('/').nth(2);
@@ -46,19 +49,19 @@ mod tests {
     use futures_util::FutureExt as _;
     use tokio::task::unconstrained;
 
-    fn turn(queues: &ClientQueues, program: &str, path: &str) -> Option<OwnedSemaphorePermit> {
+    fn acquire(queues: &ClientQueues, program: &str, path: &str) -> Option<OwnedSemaphorePermit> {
         let request = Request::put(path).header(USER_AGENT, program).body(()).unwrap();
-        unconstrained(queues.turn(&request)).now_or_never().flatten()
+        unconstrained(queues.acquire(&request)).now_or_never().flatten()
     }
 
     #[tokio::test]
-    async fn a_flood_delays_neither_other_programs_nor_session_renewals() {
+    async fn a_flood_delays_neither_other_applications_nor_session_renewals() {
         let queues = ClientQueues::default();
-        let flood: Vec<_> = (0..500).map_while(|n| turn(&queues, "flood", &format!("/v1/kv/{n}"))).collect();
+        let flood: Vec<_> = (0..500).map_while(|n| acquire(&queues, "flood", &format!("/v1/kv/{n}"))).collect();
         assert_eq!(flood.len(), FORWARDED_MAX);
-        assert!(turn(&queues, "flood", "/v1/session/renew/7").is_some());
-        assert!((0..1_000).all(|program| turn(&queues, &program.to_string(), "/v1/kv/a").is_some()));
+        assert!(acquire(&queues, "flood", "/v1/session/renew/7").is_some());
+        assert!((0..1_000).all(|program| acquire(&queues, &program.to_string(), "/v1/kv/a").is_some()));
         assert!(lock(&queues.queues).len() < 20, "empty queues are removed");
-        assert!(turn(&queues, "flood", "/v1/kv/a").is_none());
+        assert!(acquire(&queues, "flood", "/v1/kv/a").is_none());
     }
 }

@@ -11,10 +11,10 @@ use std::borrow::Cow;
 use std::num::NonZeroU64;
 
 /// The headers on which the response to a read depends. The host name counts, because that of a tenant only serves the tenant's routes.
-const HEADERS: [HeaderName; 4] = [HOST, ACCEPT_ENCODING, AUTHORIZATION, HeaderName::from_static("x-consul-token")];
+const VARY_HEADERS: [HeaderName; 4] = [HOST, ACCEPT_ENCODING, AUTHORIZATION, HeaderName::from_static("x-consul-token")];
 
 /// How long a read waits for the next response. After that, this host checks whether clients still repeat the read.
-const NEXT_WITHIN: &str = "60s";
+const REFRESH_WAIT: &str = "60s";
 
 /// Identifies a read. It is a hash, because a read contains the token of its client and may be long.
 pub(crate) type Digest = [u8; 32];
@@ -30,29 +30,30 @@ impl ForwardedRead {
     pub(crate) fn of(uri: &Uri, headers: &HeaderMap) -> ForwardedRead {
         let values = |name: HeaderName| headers.get_all(&name).iter().map(move |value| (name.clone(), value.clone()));
         let target = uri.path_and_query().cloned().map_or_else(Uri::default, Uri::from);
-        ForwardedRead { target, headers: HEADERS.into_iter().flat_map(values).collect() }
+        ForwardedRead { target, headers: VARY_HEADERS.into_iter().flat_map(values).collect() }
     }
 
     /// Returns the same read without waiting for a change.
-    pub(crate) fn at_once(&self) -> ForwardedRead {
+    pub(crate) fn non_blocking(&self) -> ForwardedRead {
         let (path, query) = (self.target.path(), self.target.query().unwrap_or_default());
-        let rest: Vec<&str> = query.split(['&', ';']).filter(|pair| !pair.is_empty() && !waits(pair)).collect();
+        let rest: Vec<&str> =
+            query.split(['&', ';']).filter(|pair| !pair.is_empty() && !is_blocking_param(pair)).collect();
         let target = if rest.is_empty() { path.to_owned() } else { format!("{path}?{}", rest.join("&")) };
         let target = target.parse().expect("a part of a valid target is valid");
         ForwardedRead { target, headers: self.headers.clone() }
     }
 
     /// Returns the read that waits for the response after the one with this index. `self` must not wait. `None`: it would be too long.
-    pub(crate) fn next(&self, seen: NonZeroU64) -> Option<ForwardedRead> {
-        self.with(&format!("index={seen}&wait={NEXT_WITHIN}"))
+    pub(crate) fn after_index(&self, seen: NonZeroU64) -> Option<ForwardedRead> {
+        self.with_params(&format!("index={seen}&wait={REFRESH_WAIT}"))
     }
 
     /// Returns the same read for a server without a leader. `None`: it would be too long.
     pub(crate) fn stale(&self) -> Option<ForwardedRead> {
-        self.with("stale")
+        self.with_params("stale")
     }
 
-    fn with(&self, parameters: &str) -> Option<ForwardedRead> {
+    fn with_params(&self, parameters: &str) -> Option<ForwardedRead> {
         let separator = if self.target.query().is_some() { '&' } else { '?' };
         let target = format!("{}{separator}{parameters}", self.target);
         Some(ForwardedRead { target: target.parse().ok()?, headers: self.headers.clone() })
@@ -67,9 +68,9 @@ impl ForwardedRead {
         add(self.target.path().as_bytes());
         // Only the order of parameters with the same name can matter.
         let mut pairs: Vec<&str> = self.target.query().unwrap_or_default().split(['&', ';']).collect();
-        pairs.sort_by_cached_key(|pair| name_of(pair));
+        pairs.sort_by_cached_key(|pair| param_name(pair));
         add(pairs.join("&").as_bytes());
-        for name in HEADERS {
+        for name in VARY_HEADERS {
             for value in self.headers.get_all(&name) {
                 add(name.as_str().as_bytes());
                 add(value.as_bytes());
@@ -87,12 +88,12 @@ impl ForwardedRead {
 }
 
 /// Returns whether this parameter makes a read wait for a change.
-fn waits(pair: &str) -> bool {
-    name_of(pair).is_some_and(|name| matches!(&*name, b"index" | b"wait"))
+fn is_blocking_param(pair: &str) -> bool {
+    param_name(pair).is_some_and(|name| matches!(&*name, b"index" | b"wait"))
 }
 
 /// Returns the decoded name of a parameter.
-fn name_of(pair: &str) -> Option<Cow<'_, [u8]>> {
+fn param_name(pair: &str) -> Option<Cow<'_, [u8]>> {
     path::unescape(pair.split('=').next().unwrap_or_default().as_bytes(), true)
 }
 
@@ -100,19 +101,19 @@ fn name_of(pair: &str) -> Option<Cow<'_, [u8]>> {
 mod tests {
     use super::*;
 
-    type Lines<'l> = &'l [(&'l str, &'l str)];
+    type HeaderPairs<'l> = &'l [(&'l str, &'l str)];
 
-    fn read(uri: &str, lines: Lines<'_>) -> ForwardedRead {
+    fn read(uri: &str, lines: HeaderPairs<'_>) -> ForwardedRead {
         let headers = lines.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
         ForwardedRead::of(&uri.parse().unwrap(), &headers)
     }
 
     #[test]
-    fn reads_are_equal_if_everything_is_equal_that_changes_the_answer() {
+    fn reads_are_compared_only_by_what_affects_the_response() {
         let token = ("x-consul-token", "a");
         let first = read("/v1/kv/a?index=7", &[token, ("user-agent", "x")]);
         assert_eq!(first.digest(), read("/v1/kv/a?index=7", &[("user-agent", "y"), token]).digest());
-        let others: [(&str, Lines<'_>); 7] = [
+        let others: [(&str, HeaderPairs<'_>); 7] = [
             ("/v1/kv/a?index=8", &[token]),
             ("/v1/kv/b?index=7", &[token]),
             ("/v1/kv/a?index=7", &[]),
@@ -137,21 +138,22 @@ mod tests {
             ("/v1/kv/a?index=7&wait=5m", "/v1/kv/a"),
             ("/v1/kv/a?stale;%69ndex=7&&indexes=1&token=a%26wait", "/v1/kv/a?stale&indexes=1&token=a%26wait"),
         ] {
-            let read = read(uri, &[("x-consul-token", "a")]).at_once();
+            let read = read(uri, &[("x-consul-token", "a")]).non_blocking();
             assert_eq!((read.target.to_string().as_str(), read.headers.len()), (expected, 1));
         }
     }
 
     #[test]
-    fn the_next_answer_is_requested_with_the_same_parameters() {
+    fn the_next_response_is_requested_with_the_same_parameters() {
         for (uri, expected) in [
             ("/v1/kv/a?index=7", "/v1/kv/a?index=9&wait=60s"),
             ("/v1/kv/a?stale&index=7&raw", "/v1/kv/a?stale&raw&index=9&wait=60s"),
         ] {
-            let next = read(uri, &[("x-consul-token", "a")]).at_once().next(NonZeroU64::new(9).unwrap()).unwrap();
+            let next =
+                read(uri, &[("x-consul-token", "a")]).non_blocking().after_index(NonZeroU64::new(9).unwrap()).unwrap();
             assert_eq!((next.target.to_string().as_str(), next.headers.len()), (expected, 1));
         }
         let longest = format!("/v1/kv/{}", "a".repeat(65_520));
-        assert!(read(&longest, &[]).next(NonZeroU64::MAX).is_none());
+        assert!(read(&longest, &[]).after_index(NonZeroU64::MAX).is_none());
     }
 }

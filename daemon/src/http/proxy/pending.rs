@@ -22,12 +22,12 @@ use tokio::task::spawn_blocking;
 /// The file in the data directory.
 const FILE: &str = "pending.json";
 /// The name of a file that could not be read.
-const DAMAGED: &str = "pending.json.damaged";
+const DAMAGED_FILE: &str = "pending.json.damaged";
 /// The most changes that wait, and the largest size of the file. One client may use half of both.
 const COUNT_MAX: usize = 2_000;
 const BYTES_MAX: usize = 1 << 20;
 /// The most changes that are made at the same time. They share entries in the log of the cluster.
-const TOGETHER: usize = 32;
+const CONCURRENT_CHANGES_MAX: usize = 32;
 
 /// A change that waits. It has no `Debug`, because logs must not contain the token.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,13 +58,13 @@ enum Subject {
 
 /// The reason why a change was not stored.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NotStored {
+pub(crate) enum EnqueueError {
     #[error("{} changes of this client wait for a server already, or {} of all", COUNT_MAX / 2, COUNT_MAX)]
     TooMany,
     #[error("the changes of one client that wait for a server may have {} KiB together", BYTES_MAX >> 11)]
     TooLarge,
     #[error("this host stops, or was removed from its cluster")]
-    Ended,
+    HostRemoved,
     #[error("this host cannot store the change; its log names the reason")]
     File(#[from] DurableError),
 }
@@ -77,7 +77,7 @@ struct Shared {
     path: PathBuf,
     changes: watch::Sender<Vec<PendingChange>>,
     /// The changes that waited before this process started.
-    loaded: Vec<PendingChange>,
+    loaded_at_start: Vec<PendingChange>,
     /// Locked while the file is written, so that readers of the list do not wait for the disk.
     file: Mutex<FileState>,
 }
@@ -96,7 +96,7 @@ impl Stored {
             Stored::Request { path, body, token, is_local } => (path, body, token, is_local),
         };
         let uri: Uri = path.parse().map_err(|_invalid| ApiError::BadPath)?;
-        let changes = Change::requested(&uri, body.as_bytes())?.into_iter();
+        let changes = Change::from_request(&uri, body.as_bytes())?.into_iter();
         Ok(changes.map(|change| PendingChange { change, token: token.clone(), is_local, is_judged: false }).collect())
     }
 }
@@ -121,7 +121,7 @@ impl Change {
     }
 
     /// Returns everything that the change needs or writes.
-    fn touched(&self) -> Vec<Subject> {
+    fn touched_subjects(&self) -> Vec<Subject> {
         let mut touched = vec![self.subject()];
         match self {
             Change::RegisterService { service, .. } => touched.extend(service.checks.iter().map(|own| check(&own.id))),
@@ -152,12 +152,12 @@ impl Change {
             Change::RegisterCheck(_) => matches!(self, Change::RegisterService { .. }),
             Change::RegisterService { .. } | Change::DeregisterService(_) | Change::DeregisterCheck(_) => false,
         };
-        let touched = self.touched();
-        needs_this || !later.touched().iter().any(|subject| touched.contains(subject))
+        let touched = self.touched_subjects();
+        needs_this || !later.touched_subjects().iter().any(|subject| touched.contains(subject))
     }
 
     /// Adds what remains of an earlier registration of the same service or check. Registering it again keeps its checks and their status.
-    fn continue_from(&mut self, before: Change) {
+    fn merge_earlier(&mut self, before: Change) {
         match (self, before) {
             (
                 Change::RegisterService { service, replaces_checks },
@@ -179,13 +179,13 @@ impl Change {
 }
 
 impl PendingChange {
-    fn is_of_client(&self, other: &PendingChange) -> bool {
+    fn has_same_client(&self, other: &PendingChange) -> bool {
         (&self.token, self.is_local) == (&other.token, other.is_local)
     }
 
     /// Returns whether both count for the same share.
-    fn shares_with(&self, other: &PendingChange) -> bool {
-        self.is_judged == other.is_judged && (!self.is_judged || self.is_of_client(other))
+    fn has_same_quota(&self, other: &PendingChange) -> bool {
+        self.is_judged == other.is_judged && (!self.is_judged || self.has_same_client(other))
     }
 }
 
@@ -193,11 +193,11 @@ impl PendingChange {
 fn put(changes: &mut Vec<PendingChange>, mut new: PendingChange) {
     let subject = new.change.subject();
     if let Change::DeregisterService(_) | Change::DeregisterCheck(_) = new.change {
-        let is_undone = |known: &PendingChange| known.is_of_client(&new) && new.change.undoes(&known.change);
+        let is_undone = |known: &PendingChange| known.has_same_client(&new) && new.change.undoes(&known.change);
         let undone = changes.iter().filter(|known| is_undone(known));
-        let gone: HashSet<Subject> = undone.flat_map(|known| known.change.touched()).collect();
+        let gone: HashSet<Subject> = undone.flat_map(|known| known.change.touched_subjects()).collect();
         let is_about_gone = |known: &PendingChange| {
-            known.is_of_client(&new) && known.change.is_report() && gone.contains(&known.change.subject())
+            known.has_same_client(&new) && known.change.is_report() && gone.contains(&known.change.subject())
         };
         changes.retain(|known| !is_undone(known) && !is_about_gone(known));
         return changes.push(new);
@@ -206,12 +206,12 @@ fn put(changes: &mut Vec<PendingChange>, mut new: PendingChange) {
         && definition.status.is_some()
     {
         changes.retain(|known| {
-            !(known.is_of_client(&new) && known.change.is_report() && known.change.subject() == subject)
+            !(known.has_same_client(&new) && known.change.is_report() && known.change.subject() == subject)
         });
     }
     let is_same = |known: &PendingChange| {
         let is_same_kind = std::mem::discriminant(&known.change) == std::mem::discriminant(&new.change);
-        is_same_kind && known.is_of_client(&new) && known.change.subject() == subject
+        is_same_kind && known.has_same_client(&new) && known.change.subject() == subject
     };
     let Some(at) = changes.iter().position(is_same) else { return changes.push(new) };
     let later = &changes[at + 1..];
@@ -221,17 +221,17 @@ fn put(changes: &mut Vec<PendingChange>, mut new: PendingChange) {
     let stays = later.iter().all(|later| new.change.may_precede(&later.change));
     let before = changes.remove(at);
     if !is_removed_since {
-        new.change.continue_from(before.change);
+        new.change.merge_earlier(before.change);
     }
     changes.insert(if stays { at } else { changes.len() }, new);
 }
 
 /// Returns the first changes whose order does not matter; at least one.
-fn independent(changes: &[PendingChange]) -> &[PendingChange] {
+fn independent_prefix(changes: &[PendingChange]) -> &[PendingChange] {
     let mut touched = HashSet::new();
     let is_apart =
-        |pending: &&PendingChange| pending.change.touched().into_iter().all(|subject| touched.insert(subject));
-    let count = changes.iter().take(TOGETHER).take_while(is_apart).count();
+        |pending: &&PendingChange| pending.change.touched_subjects().into_iter().all(|subject| touched.insert(subject));
+    let count = changes.iter().take(CONCURRENT_CHANGES_MAX).take_while(is_apart).count();
     &changes[..count.max(1)]
 }
 
@@ -246,7 +246,7 @@ impl PendingChanges {
             Err(error) => Err(error),
         };
         let stored = read.unwrap_or_else(|error| {
-            let moved = durable::rename(&path, &data_dir.join(DAMAGED));
+            let moved = durable::rename(&path, &data_dir.join(DAMAGED_FILE));
             tracing::error!(
                 path = %path.display(),
                 %error,
@@ -264,7 +264,7 @@ impl PendingChanges {
         }
         PendingChanges(Arc::new(Shared {
             path,
-            loaded: changes.clone(),
+            loaded_at_start: changes.clone(),
             changes: watch::Sender::new(changes),
             file: Mutex::new(FileState::InUse),
         }))
@@ -276,24 +276,25 @@ impl PendingChanges {
         *file = FileState::Deleted;
         self.0.changes.send_replace(Vec::new());
         durable::remove(&self.0.path)?;
-        durable::remove(&self.0.path.with_file_name(DAMAGED)).map(drop)
+        durable::remove(&self.0.path.with_file_name(DAMAGED_FILE)).map(drop)
     }
 
     /// Deletes the changes that this host has copied from another one. Those that programs have requested here since are for this host.
-    pub fn forget_copied(&self) -> Result<(), DurableError> {
-        self.0.finish(&self.0.loaded)
+    pub fn discard_cloned(&self) -> Result<(), DurableError> {
+        self.0.finish(&self.0.loaded_at_start)
     }
 
     /// Deletes the reports that waited before the start. After a reboot, they do not describe the applications any more.
-    pub fn forget_reports(&self) {
-        let reports: Vec<_> = self.0.loaded.iter().filter(|pending| pending.change.is_report()).cloned().collect();
+    pub fn discard_reports(&self) {
+        let reports: Vec<_> =
+            self.0.loaded_at_start.iter().filter(|pending| pending.change.is_report()).cloned().collect();
         if let Err(error) = self.0.finish(&reports) {
             tracing::warn!(error = chain(&error), "the reports from before the reboot were not deleted from the file");
         }
     }
 
     /// Describes for users how many changes wait; `None`: there are none.
-    pub fn described(&self) -> Option<String> {
+    pub fn summary(&self) -> Option<String> {
         self.count().map(|count| format!("changes of services and checks that wait for a server: {count}"))
     }
 
@@ -306,17 +307,17 @@ impl PendingChanges {
     }
 
     /// Stores the changes of one request.
-    pub(crate) async fn add(&self, changes: Vec<PendingChange>) -> Result<(), NotStored> {
+    pub(crate) async fn add(&self, changes: Vec<PendingChange>) -> Result<(), EnqueueError> {
         let shared = Arc::clone(&self.0);
         // The task only fails if this process is stopping.
-        spawn_blocking(move || shared.add(changes)).await.unwrap_or(Err(NotStored::Ended))
+        spawn_blocking(move || shared.add(changes)).await.unwrap_or(Err(EnqueueError::HostRemoved))
     }
 
     /// Waits until there is a change. Returns the first one, and those behind it that can be made at the same time.
-    pub(crate) async fn first(&self) -> Vec<PendingChange> {
+    pub(crate) async fn next_batch(&self) -> Vec<PendingChange> {
         let mut changes = self.0.changes.subscribe();
         let found = changes.wait_for(|changes| !changes.is_empty()).await.expect("the sender is in `self`");
-        independent(&found).to_vec()
+        independent_prefix(&found).to_vec()
     }
 
     /// Removes the changes that were made, unless the client has asked for another one in the meantime.
@@ -331,10 +332,10 @@ impl PendingChanges {
 }
 
 impl Shared {
-    fn add(&self, new: Vec<PendingChange>) -> Result<(), NotStored> {
+    fn add(&self, new: Vec<PendingChange>) -> Result<(), EnqueueError> {
         let file = lock(&self.file);
         if *file == FileState::Deleted {
-            return Err(NotStored::Ended);
+            return Err(EnqueueError::HostRemoved);
         }
         let before = self.changes.borrow().clone();
         let Some(client) = new.first().cloned() else { return Ok(()) };
@@ -344,13 +345,13 @@ impl Shared {
         if changes == before {
             return Ok(());
         }
-        let own: Vec<&PendingChange> = changes.iter().filter(|known| known.shares_with(&client)).collect();
+        let own: Vec<&PendingChange> = changes.iter().filter(|known| known.has_same_quota(&client)).collect();
         if changes.len() > COUNT_MAX || own.len() > COUNT_MAX / 2 {
-            return Err(NotStored::TooMany);
+            return Err(EnqueueError::TooMany);
         }
         let text = encoded(&changes);
         if text.len() > BYTES_MAX || encoded(&own).len() > BYTES_MAX / 2 {
-            return Err(NotStored::TooLarge);
+            return Err(EnqueueError::TooLarge);
         }
         durable::write(&self.path, &text)?;
         self.changes.send_replace(changes);

@@ -5,7 +5,7 @@ use crate::http::protocol::body::Body;
 use crate::http::protocol::headers::{self, name};
 use crate::http::proxy::client_queues::{ClientQueues, FORWARDED_MAX};
 use crate::http::proxy::forwarded_read::{Digest, ForwardedRead};
-use crate::http::proxy::kept_answers::{ANSWER_BYTES_MAX, Follower, KeptAnswers};
+use crate::http::proxy::response_cache::{RESPONSE_BYTES_MAX, Refresher, ResponseCache};
 use crate::http::validity::Validity;
 use crate::upstream::{self, Upstream, UpstreamError, copied};
 use bytes::Bytes;
@@ -29,11 +29,11 @@ use tokio_util::task::TaskTracker;
 const TRANSFERS_MAX: usize = 2_048;
 /// How long the query may take that keeps a response current. Servers answer it after a minute at the latest, but a proxy may have dropped
 /// it without closing the connection.
-const FOLLOWED_MAX: Duration = Duration::from_secs(70);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(70);
 /// The usual length from which on a response is sent while it is received.
-pub(crate) const WHOLE_BYTES_MAX: usize = 64 << 10;
+pub(crate) const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// Headers that concern only one connection or this host, and those that the HTTP library writes itself.
-const OF_CONNECTION: [HeaderName; 15] = [
+const HOP_BY_HOP_HEADERS: [HeaderName; 15] = [
     CONNECTION,
     CONTENT_LENGTH,
     DATE,
@@ -46,12 +46,12 @@ const OF_CONNECTION: [HeaderName; 15] = [
     TRAILER,
     TRANSFER_ENCODING,
     UPGRADE,
-    name::STATE,
+    name::STATE_INDEX,
     name::UNPROCESSED,
     name::VALID_FOR,
 ];
 /// How many servers may pass on a request that they did not begin, because they are stopping.
-const SERVERS_MAX: usize = 3;
+const SERVER_ATTEMPTS_MAX: usize = 3;
 
 /// Sends requests to servers. Cheap to clone.
 #[derive(Clone)]
@@ -63,7 +63,7 @@ pub(crate) struct Relay {
     /// Owns the tasks that send long responses, and those that keep responses current.
     pub(crate) tasks: TaskTracker,
     /// The last responses to reads that may be stale.
-    pub(crate) kept: KeptAnswers,
+    pub(crate) cache: ResponseCache,
 }
 
 /// The reason why there is no response.
@@ -80,98 +80,98 @@ pub(crate) enum NoResponse {
 impl Relay {
     pub(crate) fn new(upstream: Upstream, limits: LiveLimits, tasks: TaskTracker) -> Relay {
         let transfers = Arc::new(Semaphore::new(TRANSFERS_MAX));
-        Relay { upstream, limits, queues: Arc::default(), transfers, tasks, kept: KeptAnswers::default() }
+        Relay { upstream, limits, queues: Arc::default(), transfers, tasks, cache: ResponseCache::default() }
     }
 
     /// Sends a read that waits for a change. If this host uses another server in the meantime, or if the connection is lost, the same
-    /// read is sent without waiting. `kept_as`: identifies the read whose response is cached.
+    /// read is sent without waiting. `cache_key`: identifies the read whose response is cached.
     pub(crate) async fn watch(
         self,
         read: ForwardedRead,
-        kept_as: Option<Digest>,
+        cache_key: Option<Digest>,
     ) -> Result<Response<Body>, NoResponse> {
-        match self.next(read.request(), kept_as).await {
-            None | Some(Err(NoResponse::Lost)) => self.current(&read, kept_as).await,
+        match self.send_blocking(read.request(), cache_key).await {
+            None | Some(Err(NoResponse::Lost)) => self.read_current(&read, cache_key).await,
             // An older server has a low limit. The queries beyond it poll.
-            Some(Err(NoResponse::Full(_))) if self.upstream.lacks_http2() => self.current(&read, kept_as).await,
-            Some(answer) => answer,
+            Some(Err(NoResponse::Full(_))) if self.upstream.lacks_http2() => self.read_current(&read, cache_key).await,
+            Some(response) => response,
         }
     }
 
     /// Ends a blocking query with the current data. All of them may end at once, so they keep their own limit, and wait in no queue.
-    pub(crate) async fn current(
+    pub(crate) async fn read_current(
         &self,
         read: &ForwardedRead,
-        kept_as: Option<Digest>,
+        cache_key: Option<Digest>,
     ) -> Result<Response<Body>, NoResponse> {
-        let relay = if self.upstream.lacks_http2() { self.clone() } else { self.watching() };
+        let relay = if self.upstream.lacks_http2() { self.clone() } else { self.for_blocking() };
         // On the heap, so that a query stays small while it waits.
-        Box::pin(relay.exchange(read.at_once().request(), ANSWER_BYTES_MAX, kept_as)).await
+        Box::pin(relay.exchange(read.non_blocking().request(), RESPONSE_BYTES_MAX, cache_key)).await
     }
 
-    fn watching(&self) -> Relay {
+    fn for_blocking(&self) -> Relay {
         Relay { upstream: self.upstream.watching(), ..self.clone() }
     }
 
     /// Sends a read that waits for a change. Returns `None` if this host uses another server before the response arrives.
-    async fn next(
+    async fn send_blocking(
         &self,
         waiting: Request<upstream::Body>,
-        kept_as: Option<Digest>,
+        cache_key: Option<Digest>,
     ) -> Option<Result<Response<Body>, NoResponse>> {
-        let watching = self.watching();
-        let exchanged = Box::pin(watching.exchange(waiting, ANSWER_BYTES_MAX, kept_as));
-        self.upstream.moved().run_until_cancelled(exchanged).await
+        let watching = self.for_blocking();
+        let exchanged = Box::pin(watching.exchange(waiting, RESPONSE_BYTES_MAX, cache_key));
+        self.upstream.switched().run_until_cancelled(exchanged).await
     }
 
     /// Keeps the response to a read current as long as clients repeat it.
-    pub(crate) async fn follow(self, read: ForwardedRead, mut follower: Follower) {
-        while let Some(waiting) = read.next(follower.seen) {
-            let answer = tokio::select! {
-                answer = timeout(FOLLOWED_MAX, self.next(waiting.request(), None)) => answer.ok().flatten(),
-                _ = &mut follower.removed => break,
+    pub(crate) async fn refresh(self, read: ForwardedRead, mut refresher: Refresher) {
+        while let Some(waiting) = read.after_index(refresher.seen_index) {
+            let response = tokio::select! {
+                response = timeout(REFRESH_TIMEOUT, self.send_blocking(waiting.request(), None)) => response.ok().flatten(),
+                _ = &mut refresher.removed => break,
             };
-            let Some(Ok(answer)) = answer else { break };
-            let Some(next) = follower.learn(&answer, Instant::now()) else { break };
-            follower = next;
+            let Some(Ok(response)) = response else { break };
+            let Some(next) = refresher.update(&response, Instant::now()) else { break };
+            refresher = next;
         }
     }
 
     /// Sends a request. Its body is sent while the client sends it, and a response that is longer than `whole_max` while it is received.
-    /// `kept_as`: identifies the read whose response is cached.
+    /// `cache_key`: identifies the read whose response is cached.
     pub(crate) async fn send(
         &self,
         request: Request<upstream::Body>,
         whole_max: usize,
-        kept_as: Option<Digest>,
+        cache_key: Option<Digest>,
     ) -> Result<Response<Body>, NoResponse> {
-        let _turn = self.queues.turn(&request).await.ok_or(NoResponse::Full(FORWARDED_MAX))?;
-        Box::pin(self.exchange(request, whole_max, kept_as)).await
+        let _turn = self.queues.acquire(&request).await.ok_or(NoResponse::Full(FORWARDED_MAX))?;
+        Box::pin(self.exchange(request, whole_max, cache_key)).await
     }
 
     async fn exchange(
         &self,
         mut request: Request<upstream::Body>,
         whole_max: usize,
-        kept_as: Option<Digest>,
+        cache_key: Option<Digest>,
     ) -> Result<Response<Body>, NoResponse> {
         let received = std::mem::take(request.headers_mut());
         *request.headers_mut() = end_to_end(received);
         let is_read = request.method() == Method::GET;
-        let (head, mut body) = self.processed(request).await?.into_parts();
+        let (head, mut body) = self.send_with_failover(request).await?.into_parts();
         // The next request of this host itself may take seconds, and until then clients would get cached responses. A server may answer a
         // read without a leader, and not say so.
         if has_leader(&head) && (head.headers.contains_key(name::KNOWN_LEADER) || !is_read && head.status.is_success())
         {
             self.upstream.confirm();
         } else if !head.status.is_server_error() && head.status != StatusCode::GONE {
-            self.upstream.answered();
+            self.upstream.record_contact();
         }
         let mut whole = Vec::new();
-        let mut is_whole = receive(&mut body, &mut whole, WHOLE_BYTES_MAX).await?;
+        let mut is_whole = receive(&mut body, &mut whole, BUFFERED_BYTES_MAX).await?;
         // Without memory for it, a long response is not held back.
         if !is_whole
-            && whole_max > WHOLE_BYTES_MAX
+            && whole_max > BUFFERED_BYTES_MAX
             && let Ok(_room) = self.limits.reserve(whole_max)
         {
             is_whole = receive(&mut body, &mut whole, whole_max).await?;
@@ -190,21 +190,21 @@ impl Relay {
             self.tasks.spawn(transfer(Bytes::from(whole), body, sender, counted));
             Body::Stream(receiver)
         };
-        let validity = Validity::of(&head.headers);
+        let validity = Validity::from_headers(&head.headers);
         let mut response = headers::response(head.status, body);
         *response.headers_mut() = end_to_end(head.headers);
         if let Some(validity) = validity {
             response.extensions_mut().insert(validity);
         }
-        Ok(match kept_as {
-            Some(read) => self.kept.newest(read, response, self.upstream.revoked(), Instant::now()),
+        Ok(match cache_key {
+            Some(read) => self.cache.store_newest(read, response, self.upstream.revoked(), Instant::now()),
             None => response,
         })
     }
 
     /// Returns the response of a server that processed the request. One that is stopping passes on what it has not begun.
-    async fn processed(&self, mut request: Request<upstream::Body>) -> Result<Response<Incoming>, NoResponse> {
-        for _ in 1..SERVERS_MAX {
+    async fn send_with_failover(&self, mut request: Request<upstream::Body>) -> Result<Response<Incoming>, NoResponse> {
+        for _ in 1..SERVER_ATTEMPTS_MAX {
             let copy = copied(&request);
             let server = self.upstream.server();
             let response = self.upstream.send(request).await?;
@@ -214,7 +214,7 @@ impl Relay {
             }
             // Other requests may have left it already.
             if let Some(server) = server {
-                self.upstream.pass_over(&server);
+                self.upstream.skip_server(&server);
             }
         }
         Ok(self.upstream.send(request).await?)
@@ -235,13 +235,13 @@ impl From<UpstreamError> for NoResponse {
 pub(crate) fn has_leader(response: &Parts) -> bool {
     !response.status.is_server_error()
         && response.status != StatusCode::GONE
-        && !headers::says(&response.headers, name::KNOWN_LEADER, "false")
+        && !headers::has_value(&response.headers, name::KNOWN_LEADER, "false")
 }
 
 /// Receives a body until it is longer than `bytes_max`. Returns whether it is complete.
 async fn receive(body: &mut Incoming, received: &mut Vec<u8>, bytes_max: usize) -> Result<bool, NoResponse> {
     while received.len() <= bytes_max {
-        match next(body).await {
+        match next_chunk(body).await {
             Some(piece) => received.extend_from_slice(&piece.map_err(|_lost| NoResponse::Lost)?),
             None => return Ok(true),
         }
@@ -254,12 +254,12 @@ fn end_to_end(mut headers: HeaderMap) -> HeaderMap {
     let named = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let named = named.flat_map(|value| value.split(',')).filter_map(|name| name.trim().parse::<HeaderName>().ok());
     let named: Vec<HeaderName> = named.collect();
-    named.into_iter().chain(OF_CONNECTION).for_each(|name| drop(headers.remove(name)));
+    named.into_iter().chain(HOP_BY_HOP_HEADERS).for_each(|name| drop(headers.remove(name)));
     headers
 }
 
 /// Returns the next piece of the body. Trailers are skipped.
-async fn next(body: &mut Incoming) -> Option<io::Result<Bytes>> {
+async fn next_chunk(body: &mut Incoming) -> Option<io::Result<Bytes>> {
     loop {
         match body.frame().await?.map(|frame| frame.into_data()) {
             Ok(Ok(piece)) => return Some(Ok(piece)),
@@ -283,7 +283,7 @@ async fn transfer(
             break;
         }
         piece = tokio::select! {
-            received = next(&mut body) => match received {
+            received = next_chunk(&mut body) => match received {
                 Some(received) => received,
                 None => break,
             },
@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_of_one_connection_are_not_forwarded() {
+    fn hop_by_hop_headers_are_not_forwarded() {
         let headers = |lines: &[(&'static str, &'static str)]| -> HeaderMap {
             lines.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
         };

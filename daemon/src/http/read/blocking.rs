@@ -14,8 +14,8 @@
 
 use crate::http::protocol::error::ApiError;
 use crate::http::read::large::{Cost, SharedView};
-use crate::http::read::query::{Answer, Question, ReadResult};
-use crate::http::read::reader::{Opened, Reader};
+use crate::http::read::query::{CallerQuery, QueryResponse, ReadResult};
+use crate::http::read::reader::{FinishedRead, Reader};
 use crate::metrics::HttpMetrics;
 use crate::raft::{self, Consensus, Consistency, ReadError, ReadPermit};
 use crate::watch::{LastChange, Watch};
@@ -36,24 +36,24 @@ use tokio_util::task::TaskTracker;
 const JITTER_FRACTION: u32 = 16;
 
 /// After a wake-up, the clients of a group must begin to read a large response within this time. Then its view is released.
-const PICKED_UP_WITHIN: Duration = Duration::from_secs(1);
+const PICKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The number of clients that are answered at the same time after a change. Thousands may wait for the same key, and requests that do not
 /// wait would be queued behind all of them.
-const ANSWERED_AT_ONCE: usize = 64;
+const CONCURRENT_RESPONSES_MAX: usize = 64;
 
 /// A node without a leader for this long ends its blocking queries, because it may miss changes. An election takes less time.
-const LEADERLESS_MAX: Duration = Duration::from_secs(10);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often this is checked.
-const LOOK: Duration = Duration::from_secs(1);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// All blocking queries.
-pub(crate) struct Blocking {
-    looker: Looker,
+pub(crate) struct BlockingQueries {
+    reader: GroupReader,
     metrics: HttpMetrics,
     waiting: AtomicUsize,
-    turns: Semaphore,
-    groups: Mutex<HashMap<Question, Arc<Group>>>,
+    response_permits: Semaphore,
+    groups: Mutex<HashMap<CallerQuery, Arc<Group>>>,
     /// Notified while this node has had no leader, or has been outpaced, for too long.
     leaderless: Arc<Notify>,
     /// Owns the tasks of the groups.
@@ -64,109 +64,114 @@ pub(crate) struct Blocking {
 
 /// Reads the state on behalf of a group. Cheap to clone.
 #[derive(Clone)]
-struct Looker {
+struct GroupReader {
     reader: Reader,
     /// The cost of large responses by query, as long as one is written or the query is throttled.
     costs: Arc<Mutex<Costs>>,
 }
 
-type Costs = HashMap<Question, Arc<Cost>>;
+type Costs = HashMap<CallerQuery, Arc<Cost>>;
 
 /// All clients with equal queries.
 struct Group {
-    question: Question,
+    query: CallerQuery,
     /// Only changed while the lock of `groups` is held.
-    members: AtomicUsize,
+    client_count: AtomicUsize,
     last_change: LastChange,
     latest: LatestResult,
     task: OnceLock<AbortHandle>,
     /// The last response was large, so the next one is not tried on the threads that serve requests.
     is_large: AtomicBool,
     /// The last large response. Locked while one is opened, so that each is opened only once.
-    opened: tokio::sync::Mutex<Option<OpenedLast>>,
+    last_large: tokio::sync::Mutex<Option<LastLargeResponse>>,
 }
 
 /// The newest result that a group knows.
 #[derive(Default)]
 struct LatestResult {
-    result: Mutex<Option<Seen>>,
-    renewed: Notify,
+    result: Mutex<Option<IndexedResult>>,
+    updated: Notify,
 }
 
 /// The result of a read, and the index of the state that was read.
 #[derive(Debug, Clone)]
-struct Seen {
-    at: Index,
-    look: ReadResult,
+struct IndexedResult {
+    state_index: Index,
+    result: ReadResult,
 }
 
 /// A large response, as long as a client reads it.
-struct OpenedLast {
-    at: Index,
+struct LastLargeResponse {
+    state_index: Index,
     index: Index,
-    moment: Weak<SharedView>,
+    view: Weak<SharedView>,
 }
 
 /// The slot of one waiting client, until it is dropped.
-struct Slot<'b>(&'b Blocking);
+struct Slot<'b>(&'b BlockingQueries);
 
 /// One client of a group. The group ends when its last member is dropped.
-struct Member<'b> {
+struct GroupClient<'b> {
     slot: Slot<'b>,
     group: Arc<Group>,
 }
 
-impl Blocking {
-    pub(crate) fn new(reader: Reader, metrics: HttpMetrics, tasks: TaskTracker, stop: CancellationToken) -> Blocking {
-        let looker = Looker { reader, costs: Arc::default() };
-        let turns = Semaphore::new(ANSWERED_AT_ONCE);
+impl BlockingQueries {
+    pub(crate) fn new(
+        reader: Reader,
+        metrics: HttpMetrics,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+    ) -> BlockingQueries {
+        let looker = GroupReader { reader, costs: Arc::default() };
+        let response_permits = Semaphore::new(CONCURRENT_RESPONSES_MAX);
         let leaderless = Arc::<Notify>::default();
-        let looking = look_for_leader(looker.consensus().clone(), leaderless.clone());
+        let looking = monitor_leader(looker.consensus().clone(), leaderless.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(looking));
         let (waiting, groups) = (AtomicUsize::new(0), Mutex::default());
-        Blocking { looker, metrics, waiting, turns, groups, leaderless, tasks, stop }
+        BlockingQueries { reader: looker, metrics, waiting, response_permits, groups, leaderless, tasks, stop }
     }
 
     /// Returns the error for a client that waits, as soon as this node has had no leader, or has been outpaced, for too long.
-    pub(crate) async fn without_leader(&self) -> ApiError {
+    pub(crate) async fn until_leaderless(&self) -> ApiError {
         self.leaderless.notified().await;
-        if raft::is_outpaced(&self.looker.reader.consensus) {
+        if raft::is_outpaced(&self.reader.reader.consensus) {
             return ReadError::Outpaced.into();
         }
-        ReadError::NoLeader { waited_ms: millis(LEADERLESS_MAX) }.into()
+        ReadError::NoLeader { waited_ms: millis(LEADERLESS_TIMEOUT) }.into()
     }
 
     /// Returns the response as soon as its index is greater than `seen`. After `wait`, returns the current response.
     ///
     /// One permit is enough: every later state of this node was committed after the permit was given, and so while the query was open.
-    pub(crate) async fn answer(
+    pub(crate) async fn wait_for_change(
         &self,
-        question: Question,
+        query: CallerQuery,
         permit: &ReadPermit,
         seen: u64,
         wait: Duration,
-    ) -> Result<Opened, ApiError> {
+    ) -> Result<FinishedRead, ApiError> {
         let over = sleep_until(Instant::now() + wait);
         tokio::pin!(over);
-        let member = self.join(question)?;
-        if let Some(rested) = self.looker.rest_until(&member.group.question) {
+        let member = self.join(query)?;
+        if let Some(rested) = self.reader.throttled_until(&member.group.query) {
             tokio::select! {
                 () = sleep_until(rested) => {}
                 () = &mut over => {}
                 () = self.stop.cancelled() => {}
             }
         }
-        let mut newest = member.first(permit, seen).await?;
-        let floor = newest.at;
+        let mut newest = member.first_read(permit, seen).await?;
+        let floor = newest.state_index;
         loop {
-            let renewed = member.group.latest.renewed.notified();
+            let renewed = member.group.latest.updated.notified();
             tokio::pin!(renewed);
             // Registered before the latest result is read, so that a later change is not missed.
             renewed.as_mut().enable();
-            if let Some(latest) = member.group.latest.get().filter(|latest| latest.at > newest.at) {
+            if let Some(latest) = member.group.latest.get().filter(|latest| latest.state_index > newest.state_index) {
                 newest = latest;
             }
-            if newest.look.index.get() > seen {
+            if newest.result.index.get() > seen {
                 break;
             }
             tokio::select! {
@@ -174,32 +179,38 @@ impl Blocking {
                 () = &mut over => break,
                 () = self.stop.cancelled() => break,
             };
-            if member.group.latest.get().is_none_or(|latest| latest.at < floor) {
+            if member.group.latest.get().is_none_or(|latest| latest.state_index < floor) {
                 // The task of the group could not read the state. This client reads it itself, and gets the error.
-                newest = self.looker.look(&member.group, permit, seen, newest.at).await?;
+                newest = self.reader.read(&member.group, permit, seen, newest.state_index).await?;
             }
         }
-        match newest.look.answer {
-            Some(answer) => {
+        match newest.result.response {
+            Some(response) => {
                 // Acquiring only fails if the semaphore is closed, and this one never is.
-                let _turn = self.turns.acquire().await;
-                Ok(Opened { at: newest.at, index: newest.look.index, answer })
+                let _turn = self.response_permits.acquire().await;
+                Ok(FinishedRead { state_index: newest.state_index, index: newest.result.index, response })
             }
             // The wait is over, so the current data is returned regardless of `seen`.
             None => {
-                let Seen { at, look } = self.looker.look(&member.group, permit, 0, newest.at).await?;
-                let (index, answer) = look.into_answer();
-                Ok(Opened { at, index, answer })
+                let IndexedResult { state_index, result } =
+                    self.reader.read(&member.group, permit, 0, newest.state_index).await?;
+                let (index, response) = result.into_response();
+                Ok(FinishedRead { state_index, index, response })
             }
         }
     }
 
     /// Returns when the index of access control is greater than `seen`, or after `wait`. These clients form no groups, because their
     /// responses may contain secrets.
-    pub(crate) async fn acl_change(&self, permit: &ReadPermit, seen: u64, wait: Duration) -> Result<(), ApiError> {
+    pub(crate) async fn wait_for_acl_change(
+        &self,
+        permit: &ReadPermit,
+        seen: u64,
+        wait: Duration,
+    ) -> Result<(), ApiError> {
         let over = Instant::now() + wait;
         let _slot = self.admit()?;
-        let consensus = self.looker.consensus();
+        let consensus = self.reader.consensus();
         let mut changes = consensus.watches().subscribe_cluster();
         while consensus.view(permit)?.acl_index()?.get() <= seen {
             tokio::select! {
@@ -214,192 +225,208 @@ impl Blocking {
     /// Counts one more waiting client, or refuses it if all clients together have reached the limit.
     fn admit(&self) -> Result<Slot<'_>, ApiError> {
         let waiting = self.waiting.fetch_add(1, Ordering::Relaxed);
-        let max = self.looker.reader.limits.now().watches_max;
+        let max = self.reader.reader.limits.current().watches_max;
         if waiting >= max {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
-            return Err(ApiError::Waiters { waiting, max });
+            return Err(ApiError::TooManyWaiters { waiting, max });
         }
         self.metrics.blocking_queries.inc();
         Ok(Slot(self))
     }
 
-    fn join(&self, question: Question) -> Result<Member<'_>, ApiError> {
+    fn join(&self, query: CallerQuery) -> Result<GroupClient<'_>, ApiError> {
         let slot = self.admit()?;
-        Ok(Member { slot, group: self.group(question) })
+        Ok(GroupClient { slot, group: self.group(query) })
     }
 
-    fn group(&self, question: Question) -> Arc<Group> {
+    fn group(&self, query: CallerQuery) -> Arc<Group> {
         let mut groups = lock(&self.groups);
-        if let Some(group) = groups.get(&question) {
-            group.members.fetch_add(1, Ordering::Relaxed);
+        if let Some(group) = groups.get(&query) {
+            group.client_count.fetch_add(1, Ordering::Relaxed);
             return group.clone();
         }
-        let watch = self.looker.consensus().watches().subscribe(question.query.topics());
+        let watch = self.reader.consensus().watches().subscribe(query.query.topics());
         let group = Arc::new(Group {
-            question: question.clone(),
-            members: AtomicUsize::new(1),
+            query: query.clone(),
+            client_count: AtomicUsize::new(1),
             last_change: watch.last_change(),
             latest: LatestResult::default(),
             task: OnceLock::new(),
             is_large: AtomicBool::new(false),
-            opened: tokio::sync::Mutex::default(),
+            last_large: tokio::sync::Mutex::default(),
         });
-        let task = self.tasks.spawn(group.clone().renew(watch, self.looker.clone())).abort_handle();
+        let task = self.tasks.spawn(group.clone().refresh(watch, self.reader.clone())).abort_handle();
         group.task.get_or_init(|| task);
-        groups.insert(question, group.clone());
+        groups.insert(query, group.clone());
         group
     }
 }
 
-impl Looker {
+impl GroupReader {
     fn consensus(&self) -> &Consensus {
         &self.reader.consensus
     }
 
     /// Reads the state; small responses are encoded at once. A large response that another client has opened is reused if it shows the
     /// state at `since` or later.
-    async fn look(&self, group: &Group, permit: &ReadPermit, seen: u64, since: Index) -> Result<Seen, ApiError> {
+    async fn read(
+        &self,
+        group: &Group,
+        permit: &ReadPermit,
+        seen: u64,
+        since: Index,
+    ) -> Result<IndexedResult, ApiError> {
         if !group.is_large.load(Ordering::Relaxed) {
             let view = self.consensus().view(permit)?;
-            let at = view.applied()?;
-            let guard = group.question.guard(&view)?;
-            if let Some(look) = group.question.look(&view, &guard, seen, &self.reader.limits)? {
-                return Ok(Seen { at, look });
+            let state_index = view.applied()?;
+            let guard = group.query.guard(&view)?;
+            if let Some(result) = group.query.read_inline(&view, &guard, seen, &self.reader.limits)? {
+                return Ok(IndexedResult { state_index, result });
             }
         }
         // On the heap, so that the future of a small response stays small.
-        let Opened { at, index, answer } = Box::pin(self.open(group, since)).await?;
-        Ok(Seen { at, look: ReadResult { index, answer: (index.get() > seen).then_some(answer) } })
+        let FinishedRead { state_index, index, response } = Box::pin(self.open_large(group, since)).await?;
+        Ok(IndexedResult {
+            state_index,
+            result: ReadResult { index, response: (index.get() > seen).then_some(response) },
+        })
     }
 
     /// Returns a large response for the state at `since` or later: the last one of the group, or a new one.
-    async fn open(&self, group: &Group, since: Index) -> Result<Opened, ApiError> {
-        let mut last = group.opened.lock().await;
-        if let Some(OpenedLast { at, index, moment }) = last.as_ref()
-            && group.is_good(*at, since)
-            && let Some(moment) = moment.upgrade()
+    async fn open_large(&self, group: &Group, since: Index) -> Result<FinishedRead, ApiError> {
+        let mut last = group.last_large.lock().await;
+        if let Some(LastLargeResponse { state_index, index, view }) = last.as_ref()
+            && group.is_unchanged(*state_index, since)
+            && let Some(view) = view.upgrade()
         {
-            return Ok(Opened { at: *at, index: *index, answer: Answer::Large(moment) });
+            return Ok(FinishedRead { state_index: *state_index, index: *index, response: QueryResponse::Large(view) });
         }
         // Each member has a permit, and the current state of this node is newer than all of them.
         let permit = self.consensus().permit(Consistency::Stale).await?;
-        let opened = self.reader.open(group.question.clone(), permit, self.cost(&group.question)).await?;
-        let Answer::Large(moment) = &opened.answer else {
+        let opened = self.reader.open(group.query.clone(), permit, self.cost(&group.query)).await?;
+        let QueryResponse::Large(view) = &opened.response else {
             group.is_large.store(false, Ordering::Relaxed);
             return Ok(opened);
         };
         group.is_large.store(true, Ordering::Relaxed);
-        *last = Some(OpenedLast { at: opened.at, index: opened.index, moment: Arc::downgrade(moment) });
+        *last = Some(LastLargeResponse {
+            state_index: opened.state_index,
+            index: opened.index,
+            view: Arc::downgrade(view),
+        });
         Ok(opened)
     }
 
     /// Returns the total cost of responses to this query.
-    fn cost(&self, question: &Question) -> Arc<Cost> {
+    fn cost(&self, query: &CallerQuery) -> Arc<Cost> {
         let mut costs = lock(&self.costs);
         // Keeps the cost of queries that rest, and of those whose response is still being written.
-        costs.retain(|_, cost| Arc::strong_count(cost) > 1 || cost.rest_until() > std::time::Instant::now());
-        costs.entry(question.clone()).or_default().clone()
+        costs.retain(|_, cost| Arc::strong_count(cost) > 1 || cost.throttled_until() > std::time::Instant::now());
+        costs.entry(query.clone()).or_default().clone()
     }
 
     /// Returns the time until which a query is throttled, if its last response was expensive.
-    fn rest_until(&self, question: &Question) -> Option<Instant> {
-        let rested = Instant::from_std(lock(&self.costs).get(question)?.rest_until());
+    fn throttled_until(&self, query: &CallerQuery) -> Option<Instant> {
+        let rested = Instant::from_std(lock(&self.costs).get(query)?.throttled_until());
         (rested > Instant::now()).then_some(rested)
     }
 }
 
 impl Group {
     /// The task of the group: reads the state once after each change, and wakes the clients. It is aborted with the last member.
-    async fn renew(self: Arc<Group>, mut watch: Watch, looker: Looker) {
+    async fn refresh(self: Arc<Group>, mut watch: Watch, group_reader: GroupReader) {
         loop {
             watch.changed().await;
             let changed = self.last_change.at();
             // When a client loses permissions, every group is woken. Most responses are unchanged then, and need not be encoded.
-            let before = self.latest.get().map_or(0, |latest| latest.look.index.get());
+            let before = self.latest.get().map_or(0, |latest| latest.result.index.get());
             // Each member has a permit, and the current state of this node is newer than all of them.
-            let looked = match looker.consensus().permit(Consistency::Stale).await {
-                Ok(permit) => looker.look(&self, &permit, before, changed).await,
+            let outcome = match group_reader.consensus().permit(Consistency::Stale).await {
+                Ok(permit) => group_reader.read(&self, &permit, before, changed).await,
                 Err(error) => Err(error.into()),
             };
             // If the read fails, each member reads for itself and returns its own error.
-            let mut looked = looked.ok();
-            let large = looked.as_mut().and_then(|looked| looked.look.answer.take_if(|answer| answer.is_large()));
-            self.latest.replace(looked);
+            let mut outcome = outcome.ok();
+            let large =
+                outcome.as_mut().and_then(|outcome| outcome.result.response.take_if(|response| response.is_large()));
+            self.latest.replace(outcome);
             if large.is_some() {
-                sleep(PICKED_UP_WITHIN).await;
+                sleep(PICKUP_TIMEOUT).await;
                 drop(large);
             }
-            if let Some(rested) = looker.rest_until(&self.question) {
+            if let Some(rested) = group_reader.throttled_until(&self.query) {
                 sleep_until(rested).await;
             }
         }
     }
 
     /// Returns whether the data that was read at `read_at` is unchanged at `since`, an index that was published before this call.
-    fn is_good(&self, read_at: Index, since: Index) -> bool {
+    fn is_unchanged(&self, read_at: Index, since: Index) -> bool {
         read_at >= since || self.last_change.at() <= read_at
     }
 }
 
 impl LatestResult {
-    fn get(&self) -> Option<Seen> {
+    fn get(&self) -> Option<IndexedResult> {
         lock(&self.result).clone()
     }
 
     /// Stores the result of the group's task; `None`: the read has failed.
-    fn replace(&self, looked: Option<Seen>) {
-        self.update(|latest| *latest = looked);
+    fn replace(&self, outcome: Option<IndexedResult>) {
+        self.update(|latest| *latest = outcome);
     }
 
     /// Shares a result that is not new to its client, so that other clients need not read the state again. An encoded response is not
     /// shared: most groups have one client, and would keep the response in memory for nothing.
-    fn offer(&self, looked: &Seen) {
-        if looked.look.answer.is_some() {
+    fn offer(&self, outcome: &IndexedResult) {
+        if outcome.result.response.is_some() {
             return;
         }
         self.update(|latest| match latest.as_mut() {
-            Some(latest) if latest.at >= looked.at => {}
+            Some(latest) if latest.state_index >= outcome.state_index => {}
             // The same index means the same response, which may already be encoded here.
-            Some(latest) if latest.look.index == looked.look.index => latest.at = looked.at,
-            Some(_) | None => *latest = Some(looked.clone()),
+            Some(latest) if latest.result.index == outcome.result.index => latest.state_index = outcome.state_index,
+            Some(_) | None => *latest = Some(outcome.clone()),
         });
     }
 
     /// Wakes the clients unless the index stays the same. A client that joins may read a change before the task of the group does.
-    fn update(&self, change: impl FnOnce(&mut Option<Seen>)) {
-        let index = |result: &Option<Seen>| result.as_ref().map(|seen| seen.look.index);
+    fn update(&self, change: impl FnOnce(&mut Option<IndexedResult>)) {
+        let index = |result: &Option<IndexedResult>| result.as_ref().map(|seen| seen.result.index);
         let mut latest = lock(&self.result);
         let before = index(&latest);
         change(&mut latest);
         let is_unchanged = before.is_some() && before == index(&latest);
         drop(latest);
         if !is_unchanged {
-            self.renewed.notify_waiters();
+            self.updated.notify_waiters();
         }
     }
 }
 
-impl Member<'_> {
+impl GroupClient<'_> {
     /// Returns the result of the first read, for a state that the permit allows. A result of another client is reused if it is recent
     /// enough.
-    async fn first(&self, permit: &ReadPermit, seen: u64) -> Result<Seen, ApiError> {
-        let looker = &self.slot.0.looker;
+    async fn first_read(&self, permit: &ReadPermit, seen: u64) -> Result<IndexedResult, ApiError> {
+        let group_reader = &self.slot.0.reader;
         // The permit covers at least this index.
-        let since = looker.consensus().watches().applied();
-        if let Some(latest) = self.group.latest.get().filter(|latest| self.group.is_good(latest.at, since)) {
-            return Ok(Seen { at: latest.at.max(since), ..latest });
+        let since = group_reader.consensus().watches().applied();
+        if let Some(latest) =
+            self.group.latest.get().filter(|latest| self.group.is_unchanged(latest.state_index, since))
+        {
+            return Ok(IndexedResult { state_index: latest.state_index.max(since), ..latest });
         }
-        let looked = looker.look(&self.group, permit, seen, since).await?;
-        self.group.latest.offer(&looked);
-        Ok(looked)
+        let outcome = group_reader.read(&self.group, permit, seen, since).await?;
+        self.group.latest.offer(&outcome);
+        Ok(outcome)
     }
 }
 
-impl Drop for Member<'_> {
+impl Drop for GroupClient<'_> {
     fn drop(&mut self) {
         let mut groups = lock(&self.slot.0.groups);
-        if self.group.members.fetch_sub(1, Ordering::Relaxed) == 1 {
-            groups.remove(&self.group.question);
+        if self.group.client_count.fetch_sub(1, Ordering::Relaxed) == 1 {
+            groups.remove(&self.group.query);
             if let Some(task) = self.group.task.get() {
                 task.abort();
             }
@@ -414,13 +441,13 @@ impl Drop for Slot<'_> {
     }
 }
 
-async fn look_for_leader(consensus: Consensus, leaderless: Arc<Notify>) {
+async fn monitor_leader(consensus: Consensus, leaderless: Arc<Notify>) {
     let mut last_known = Instant::now();
     loop {
-        sleep(LOOK).await;
+        sleep(LEADER_POLL_INTERVAL).await;
         if consensus.contact().known_leader && !raft::is_outpaced(&consensus) {
             last_known = Instant::now();
-        } else if last_known.elapsed() >= LEADERLESS_MAX {
+        } else if last_known.elapsed() >= LEADERLESS_TIMEOUT {
             leaderless.notify_waiters();
         }
     }
@@ -440,11 +467,14 @@ mod tests {
 
     #[test]
     fn a_change_wakes_the_group_although_a_joining_client_reads_it_first() {
-        let seen = |at, index| Seen { at: Index::new(at), look: ReadResult { index: Index::new(index), answer: None } };
+        let seen = |at, index| IndexedResult {
+            state_index: Index::new(at),
+            result: ReadResult { index: Index::new(index), response: None },
+        };
         let latest = LatestResult::default();
         latest.offer(&seen(5, 5));
         for (at, index, wakes) in [(6, 5, false), (7, 7, true)] {
-            let waiting = latest.renewed.notified();
+            let waiting = latest.updated.notified();
             latest.offer(&seen(at, index));
             latest.replace(Some(seen(at, index)));
             assert_eq!(waiting.now_or_never().is_some(), wakes);

@@ -3,7 +3,7 @@
 pub(crate) mod blocking;
 pub(crate) mod large;
 pub(crate) mod query;
+pub(crate) mod query_cache;
 pub(crate) mod reader;
-pub(crate) mod recent;
 
-pub(crate) use query::{Answer, Query, Question};
+pub(crate) use query::{CallerQuery, Query, QueryResponse};

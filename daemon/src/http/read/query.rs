@@ -19,59 +19,59 @@ use std::sync::Arc;
 /// A query and the client that sends it. Clients share a response only if both are equal, because a response contains what its client may
 /// see.
 #[derive(Clone)]
-pub(crate) struct Question {
+pub(crate) struct CallerQuery {
     pub(crate) query: Arc<dyn Query>,
-    pub(crate) asker: Caller,
+    pub(crate) caller: Caller,
     pub(crate) access: Access,
 }
 
-impl Question {
+impl CallerQuery {
     /// Returns the current permissions of the client.
     pub(crate) fn guard(&self, view: &View) -> Result<Guard, AccessError> {
-        self.access.guard(self.query.asker(self.asker, view), view)
+        self.access.guard(self.query.effective_caller(self.caller, view), view)
     }
 
-    /// Calls [`Query::look`], and marks a response from which the client's lack of permissions has removed elements. `guard` must be
+    /// Calls [`Query::read_inline`], and marks a response from which the client's lack of permissions has removed elements. `guard` must be
     /// created for this call.
-    pub(crate) fn look(
+    pub(crate) fn read_inline(
         &self,
         view: &View,
         guard: &Guard,
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
-        Ok(self.query.look(view, guard, seen, limits)?.map(|look| look.marked(guard)))
+        Ok(self.query.read_inline(view, guard, seen, limits)?.map(|look| look.mark_filtered(guard)))
     }
 }
 
-impl PartialEq for Question {
-    fn eq(&self, other: &Question) -> bool {
-        self.asker == other.asker && *self.query == *other.query
+impl PartialEq for CallerQuery {
+    fn eq(&self, other: &CallerQuery) -> bool {
+        self.caller == other.caller && *self.query == *other.query
     }
 }
 
-impl Eq for Question {}
+impl Eq for CallerQuery {}
 
-impl Hash for Question {
+impl Hash for CallerQuery {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.asker.hash(state);
+        self.caller.hash(state);
         self.query.hash(state);
     }
 }
 
 /// A read of replicated state that can wait for a change. Clients with equal queries share one response, so the query contains everything
-/// that the response depends on, except the permissions of the client ([`Question`]).
-pub(crate) trait Query: Identity + fmt::Debug + Send + Sync {
+/// that the response depends on, except the permissions of the client ([`CallerQuery`]).
+pub(crate) trait Query: DynKey + fmt::Debug + Send + Sync {
     /// Returns the topics that the query depends on. Other changes wake no client.
     fn topics(&self) -> Vec<Topic>;
 
     /// Returns the identity whose permissions apply to the response.
-    fn asker(&self, client: Caller, _view: &View) -> Caller {
+    fn effective_caller(&self, client: Caller, _view: &View) -> Caller {
         client
     }
 
     /// Returns whether responses say if there is a leader. Those of Consul's event endpoints do not.
-    fn tells_contact(&self) -> bool {
+    fn reports_last_contact(&self) -> bool {
         true
     }
 
@@ -82,23 +82,29 @@ pub(crate) trait Query: Identity + fmt::Debug + Send + Sync {
     }
 
     /// Returns the index of the response, and the response if its index is greater than `seen`. Returns `None` if the read would take too
-    /// long for a thread that serves requests. Then [`Query::large`] reads it.
-    fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError>;
+    /// long for a thread that serves requests. Then [`Query::read_large`] reads it.
+    fn read_inline(
+        &self,
+        view: &View,
+        guard: &Guard,
+        seen: u64,
+        limits: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError>;
 
-    /// Begins to read a response for which `look` returned `None`. Runs on a thread for large responses.
-    fn large(&self, _view: &View, _guard: &Guard, _limits: &LiveLimits) -> Result<Large, ApiError> {
+    /// Begins to read a response for which `read_inline` returned `None`. Runs on a thread for large responses.
+    fn read_large(&self, _view: &View, _guard: &Guard, _limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         Err(ApiError::Unexpected { what: format!("{self:?} has no large answers") })
     }
 }
 
 /// Equality and hash for queries of different types. Implemented for every type with `Eq` and `Hash`.
-pub(crate) trait Identity: Any {
-    fn is(&self, other: &dyn Any) -> bool;
+pub(crate) trait DynKey: Any {
+    fn dyn_eq(&self, other: &dyn Any) -> bool;
     fn hash_into(&self, hasher: &mut dyn Hasher);
 }
 
-impl<Q: Any + Eq + Hash> Identity for Q {
-    fn is(&self, other: &dyn Any) -> bool {
+impl<Q: Any + Eq + Hash> DynKey for Q {
+    fn dyn_eq(&self, other: &dyn Any) -> bool {
         other.downcast_ref::<Q>() == Some(self)
     }
 
@@ -110,7 +116,7 @@ impl<Q: Any + Eq + Hash> Identity for Q {
 
 impl PartialEq for dyn Query {
     fn eq(&self, other: &Self) -> bool {
-        self.is(other)
+        self.dyn_eq(other)
     }
 }
 
@@ -124,7 +130,7 @@ impl Hash for dyn Query {
 
 /// A response. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) enum Answer {
+pub(crate) enum QueryResponse {
     /// The requested object does not exist.
     Absent,
     Json(Bytes),
@@ -135,24 +141,28 @@ pub(crate) enum Answer {
     /// JSON that is written while it is sent.
     Large(Arc<SharedView>),
     /// A small response from which elements are missing because the client lacks the permissions for them. It is not cached.
-    Shortened(Box<Answer>),
+    Filtered(Box<QueryResponse>),
 }
 
-impl Answer {
+impl QueryResponse {
     /// Returns JSON, indented if the client asked for that, after counting it in the memory for responses.
-    pub(crate) fn json(compact: Vec<u8>, pretty: bool, limits: &LiveLimits) -> Result<Answer, ApiError> {
+    pub(crate) fn json(compact: Vec<u8>, pretty: bool, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
         let json = if pretty { json::pretty(&compact) } else { compact };
-        Ok(Answer::Json(limits.count(json.into())?))
+        Ok(QueryResponse::Json(limits.reserve_response(json.into())?))
     }
 
     /// Returns this value as JSON in the same way.
-    pub(crate) fn serialized(value: &impl Serialize, pretty: bool, limits: &LiveLimits) -> Result<Answer, ApiError> {
+    pub(crate) fn serialized(
+        value: &impl Serialize,
+        pretty: bool,
+        limits: &LiveLimits,
+    ) -> Result<QueryResponse, ApiError> {
         let compact = serde_json::to_vec(value).expect("wire types have string keys only and no failing serializer");
-        Answer::json(compact, pretty, limits)
+        QueryResponse::json(compact, pretty, limits)
     }
 
     pub(crate) fn is_large(&self) -> bool {
-        matches!(self, Answer::Large(_))
+        matches!(self, QueryResponse::Large(_))
     }
 }
 
@@ -162,37 +172,37 @@ pub(crate) struct ReadResult {
     /// The index of the response. A client that has the response waits for a greater index.
     pub(crate) index: Index,
     /// `None` if the client has already seen this index. Then no response was encoded.
-    pub(crate) answer: Option<Answer>,
+    pub(crate) response: Option<QueryResponse>,
 }
 
 impl ReadResult {
     pub(crate) fn of(
         index: Index,
         seen: u64,
-        encode: impl FnOnce() -> Result<Answer, ApiError>,
+        encode: impl FnOnce() -> Result<QueryResponse, ApiError>,
     ) -> Result<ReadResult, ApiError> {
         // Never 0, because clients that receive the index 0 would repeat the query without waiting.
         let index = index.max(Index::new(1));
-        let answer = if index.get() > seen { Some(encode()?) } else { None };
-        Ok(ReadResult { index, answer })
+        let response = if index.get() > seen { Some(encode()?) } else { None };
+        Ok(ReadResult { index, response })
     }
 
     /// Marks the response if the guard has hidden elements.
-    pub(crate) fn marked(self, guard: &Guard) -> ReadResult {
+    pub(crate) fn mark_filtered(self, guard: &Guard) -> ReadResult {
         if !guard.has_hidden() {
             return self;
         }
-        ReadResult { answer: self.answer.map(|answer| Answer::Shortened(Box::new(answer))), ..self }
+        ReadResult { response: self.response.map(|response| QueryResponse::Filtered(Box::new(response))), ..self }
     }
 
     /// Returns the response of a read with `seen` = 0.
-    pub(crate) fn into_answer(self) -> (Index, Answer) {
-        (self.index, self.answer.expect("an index is at least 1, so greater than 0, and then there is an answer"))
+    pub(crate) fn into_response(self) -> (Index, QueryResponse) {
+        (self.index, self.response.expect("an index is at least 1, so greater than 0, and then there is an answer"))
     }
 }
 
 /// How a large response is read.
-pub(crate) enum Large {
+pub(crate) enum LargeRead {
     /// The response has been read completely.
     Whole(ReadResult),
     /// A list whose entries are all visited first, in steps, because the index of the list is that of its newest entry.
@@ -212,33 +222,34 @@ mod tests {
 
     #[test]
     fn nothing_is_encoded_for_a_client_that_has_seen_it() {
-        let look = |index, seen| ReadResult::of(Index::new(index), seen, || Ok(Answer::Absent)).unwrap();
-        assert!(look(5, 5).answer.is_none());
-        assert!(look(5, 4).answer.is_some());
+        let look = |index, seen| ReadResult::of(Index::new(index), seen, || Ok(QueryResponse::Absent)).unwrap();
+        assert!(look(5, 5).response.is_none());
+        assert!(look(5, 4).response.is_some());
         assert_eq!(look(0, 0).index, Index::new(1));
     }
 
     #[derive(Debug, PartialEq, Eq, Hash)]
-    struct One(u8);
+    struct FirstQuery(u8);
     #[derive(Debug, PartialEq, Eq, Hash)]
-    struct Other(u8);
+    struct SecondQuery(u8);
 
-    macro_rules! without_state {
+    macro_rules! impl_stub_query {
         ($($query:ty)+) => {$(impl Query for $query {
             fn topics(&self) -> Vec<Topic> {
                 Vec::new()
             }
 
-            fn look(&self, _: &View, _: &Guard, seen: u64, _: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
-                ReadResult::of(Index::new(1), seen, || Ok(Answer::Absent)).map(Some)
+            fn read_inline(&self, _: &View, _: &Guard, seen: u64, _: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+                ReadResult::of(Index::new(1), seen, || Ok(QueryResponse::Absent)).map(Some)
             }
         })+};
     }
-    without_state!(One Other);
+    impl_stub_query!(FirstQuery SecondQuery);
 
     #[test]
-    fn clients_share_an_answer_only_if_type_and_content_of_their_queries_are_equal() {
-        let queries: [Arc<dyn Query>; 4] = [Arc::new(One(1)), Arc::new(One(1)), Arc::new(One(2)), Arc::new(Other(1))];
+    fn clients_share_a_response_only_if_type_and_content_of_their_queries_are_equal() {
+        let queries: [Arc<dyn Query>; 4] =
+            [Arc::new(FirstQuery(1)), Arc::new(FirstQuery(1)), Arc::new(FirstQuery(2)), Arc::new(SecondQuery(1))];
         let distinct: std::collections::HashSet<_> = queries.iter().cloned().collect();
         assert_eq!(distinct.len(), 3);
         assert!(*queries[0] == *queries[1] && *queries[0] != *queries[2] && *queries[0] != *queries[3]);

@@ -3,9 +3,9 @@
 use crate::acl::Guard;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
-use crate::http::read::large::{Cost, Document, LargeAnswers, SharedView};
-use crate::http::read::query::{Answer, Large, Question};
-use crate::http::read::recent::{RecentAnswers, Stamp};
+use crate::http::read::large::{Cost, Document, LargeResponses, SharedView};
+use crate::http::read::query::{CallerQuery, LargeRead, QueryResponse};
+use crate::http::read::query_cache::{CacheVersion, QueryCache};
 use crate::raft::{Consensus, ReadPermit};
 use konsul_state::{Index, ListIndex, View};
 use std::sync::Arc;
@@ -18,32 +18,32 @@ const STEP_RECORDS: usize = 4_096;
 pub(crate) struct Reader {
     pub(crate) consensus: Consensus,
     pub(crate) limits: LiveLimits,
-    pub(crate) large: LargeAnswers,
-    pub(crate) recent: Arc<RecentAnswers>,
+    pub(crate) large_responses: LargeResponses,
+    pub(crate) cached: Arc<QueryCache>,
 }
 
 /// The result of a search for a cached response.
-pub(crate) enum Recent {
-    Answer(Index, Answer),
+pub(crate) enum CacheLookup {
+    Hit(Index, QueryResponse),
     /// There is none. If the query knows its index in advance, this stamp allows the new response to be cached.
-    None(Option<Stamp>),
+    Miss(Option<CacheVersion>),
 }
 
 /// The result of a read.
 #[derive(Debug, Clone)]
-pub(crate) struct Opened {
+pub(crate) struct FinishedRead {
     /// The index of the state that was read.
-    pub(crate) at: Index,
+    pub(crate) state_index: Index,
     /// The index of the response.
     pub(crate) index: Index,
-    pub(crate) answer: Answer,
+    pub(crate) response: QueryResponse,
 }
 
 /// A read that is performed in steps.
-struct Opening {
+struct IncrementalRead {
     reader: Reader,
     permit: ReadPermit,
-    question: Question,
+    query: CallerQuery,
     cost: Arc<Cost>,
     /// The list that the previous step has begun.
     list: Option<Box<List>>,
@@ -51,7 +51,7 @@ struct Opening {
 
 struct List {
     view: View,
-    at: Index,
+    state_index: Index,
     index: ListIndex,
     document: Document,
     is_absent_if_empty: bool,
@@ -60,38 +60,41 @@ struct List {
 
 impl Reader {
     /// Returns the cached response if it is valid for this view.
-    pub(crate) fn recent(&self, question: &Question, view: &View, guard: &Guard) -> Result<Recent, ApiError> {
-        let known = question.query.index(view)?.map(|index| Stamp { index, rights: guard.index() });
-        let recent = known.and_then(|stamp| Some((stamp.index, self.recent.get(question, stamp)?)));
-        Ok(recent.map_or(Recent::None(known), |(index, answer)| Recent::Answer(index, Answer::Json(answer))))
+    pub(crate) fn cached(&self, query: &CallerQuery, view: &View, guard: &Guard) -> Result<CacheLookup, ApiError> {
+        let known = query.query.index(view)?.map(|index| CacheVersion { index, permissions: guard.index() });
+        let recent = known.and_then(|stamp| Some((stamp.index, self.cached.get(query, stamp)?)));
+        Ok(recent.map_or(CacheLookup::Miss(known), |(index, response)| {
+            CacheLookup::Hit(index, QueryResponse::Json(response))
+        }))
     }
 
-    /// Caches a response for equal queries. `known` is the stamp that [`Reader::recent`] returned.
-    pub(crate) fn keep(&self, question: &Question, known: Option<Stamp>, answer: &Answer) {
-        if let (Some(known), Answer::Json(bytes)) = (known, answer) {
-            self.recent.keep(question.clone(), known, bytes.clone(), self.limits.memory_max());
+    /// Caches a response for equal queries. `known` is the stamp that [`Reader::cached`] returned.
+    pub(crate) fn cache(&self, query: &CallerQuery, known: Option<CacheVersion>, response: &QueryResponse) {
+        if let (Some(known), QueryResponse::Json(bytes)) = (known, response) {
+            self.cached.insert(query.clone(), known, bytes.clone(), self.limits.memory_max());
         }
     }
 
     /// Returns the response for a state that is newer than the permit. The time that the read takes is added to `cost`.
     pub(crate) async fn open(
         &self,
-        question: Question,
+        query: CallerQuery,
         permit: ReadPermit,
         cost: Arc<Cost>,
-    ) -> Result<Opened, ApiError> {
-        let mut turn = self.large.workers.turn();
-        let mut opening = Opening { reader: self.clone(), permit, question, cost: cost.clone(), list: None };
+    ) -> Result<FinishedRead, ApiError> {
+        let mut turn = self.large_responses.workers.begin_job();
+        let mut opening = IncrementalRead { reader: self.clone(), permit, query, cost: cost.clone(), list: None };
         loop {
             let was_short = !turn.is_long();
             let step = move || {
                 let opened = opening.step();
                 (opening, opened)
             };
-            let (back, opened) = self.large.workers.run(&mut turn, step).await.ok_or_else(ApiError::stopping)?;
+            let (back, opened) =
+                self.large_responses.workers.run(&mut turn, step).await.ok_or_else(ApiError::stopping)?;
             opening = back;
             if let Some(opened) = opened? {
-                cost.add(turn.used);
+                cost.add(turn.time_used);
                 return Ok(opened);
             }
             if was_short && turn.is_long() {
@@ -102,58 +105,60 @@ impl Reader {
     }
 }
 
-impl Opening {
+impl IncrementalRead {
     /// Performs one step. Returns `None` if there are more.
-    fn step(&mut self) -> Result<Option<Opened>, ApiError> {
+    fn step(&mut self) -> Result<Option<FinishedRead>, ApiError> {
         let mut list = match self.list.take() {
             Some(list) => list,
             None => match self.begin()? {
-                Begun::Read(opened) => return Ok(Some(opened)),
-                Begun::List(list) => list,
+                FirstStep::Finished(opened) => return Ok(Some(opened)),
+                FirstStep::List(list) => list,
             },
         };
         if list.is_hidden && list.is_absent_if_empty {
             // Uses the index of a prefix without keys.
             let index = list.view.kv_get(b"")?.1;
-            let answer = Answer::Shortened(Box::new(Answer::Absent));
-            return Ok(Some(Opened { at: list.at, index, answer }));
+            let response = QueryResponse::Filtered(Box::new(QueryResponse::Absent));
+            return Ok(Some(FinishedRead { state_index: list.state_index, index, response }));
         }
         let Some(index) = list.index.step(&list.view, STEP_RECORDS)? else {
             self.list = Some(list);
             return Ok(None);
         };
-        let answer = if list.index.is_empty() && list.is_absent_if_empty {
-            Answer::Absent
+        let response = if list.index.is_empty() && list.is_absent_if_empty {
+            QueryResponse::Absent
         } else {
-            Answer::Large(Arc::new(SharedView::new(list.view, list.document, self.cost.clone())))
+            QueryResponse::Large(Arc::new(SharedView::new(list.view, list.document, self.cost.clone())))
         };
-        Ok(Some(Opened { at: list.at, index, answer }))
+        Ok(Some(FinishedRead { state_index: list.state_index, index, response }))
     }
 
-    fn begin(&self) -> Result<Begun, ApiError> {
+    fn begin(&self) -> Result<FirstStep, ApiError> {
         let Reader { consensus, limits, .. } = &self.reader;
         let view = consensus.view(&self.permit)?;
-        let at = view.applied()?;
-        let guard = self.question.guard(&view)?;
+        let state_index = view.applied()?;
+        let guard = self.query.guard(&view)?;
         // If many clients wait for the same list, only the first one writes it, and the others find it here.
-        let known = match self.reader.recent(&self.question, &view, &guard)? {
-            Recent::Answer(index, answer) => return Ok(Begun::Read(Opened { at, index, answer })),
-            Recent::None(known) => known,
-        };
-        Ok(match self.question.query.large(&view, &guard, limits)? {
-            Large::Whole(look) => {
-                let (index, answer) = look.marked(&guard).into_answer();
-                self.reader.keep(&self.question, known, &answer);
-                Begun::Read(Opened { at, index, answer })
+        let known = match self.reader.cached(&self.query, &view, &guard)? {
+            CacheLookup::Hit(index, response) => {
+                return Ok(FirstStep::Finished(FinishedRead { state_index, index, response }));
             }
-            Large::List { index, document, is_absent_if_empty, is_hidden } => {
-                Begun::List(Box::new(List { view, at, index, document, is_absent_if_empty, is_hidden }))
+            CacheLookup::Miss(known) => known,
+        };
+        Ok(match self.query.query.read_large(&view, &guard, limits)? {
+            LargeRead::Whole(look) => {
+                let (index, response) = look.mark_filtered(&guard).into_response();
+                self.reader.cache(&self.query, known, &response);
+                FirstStep::Finished(FinishedRead { state_index, index, response })
+            }
+            LargeRead::List { index, document, is_absent_if_empty, is_hidden } => {
+                FirstStep::List(Box::new(List { view, state_index, index, document, is_absent_if_empty, is_hidden }))
             }
         })
     }
 }
 
-enum Begun {
-    Read(Opened),
+enum FirstStep {
+    Finished(FinishedRead),
     List(Box<List>),
 }

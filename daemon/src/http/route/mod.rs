@@ -3,7 +3,7 @@
 mod handler;
 mod request_body;
 
-pub(crate) use handler::{Handler, done};
+pub(crate) use handler::{Handler, ready_future};
 pub use request_body::RequestBody;
 
 use crate::http::protocol::error::ApiError;
@@ -20,13 +20,13 @@ pub struct Route {
     /// Whether it changes replicated state. Such a request may be sent to the leader.
     pub writes: Writes,
     /// The parameters for consistency and waiting that it supports.
-    pub reads: Reads,
+    pub reads: ReadParams,
     /// Whether responses name the consistency that they were read with. Consul only does so for the catalog.
-    pub(crate) tells_consistency: bool,
+    pub(crate) reports_consistency: bool,
     /// The permission that the client's token needs if access control is on.
     pub acl: Acl,
     /// Whether errors are text, as in Consul, or JSON.
-    pub errors: Errors,
+    pub error_format: ErrorFormat,
     /// The body of its requests, for the OpenAPI document.
     pub body: RequestBody,
     /// A one-line description.
@@ -67,11 +67,11 @@ pub enum Writes {
 
 /// How a route handles `?stale`, `?consistent`, `?leader`, `?consistency=`, `?max_stale=`, `?index=` and `?wait=`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reads {
+pub enum ReadParams {
     /// Ignores them, because it reads no replicated state, or deliberately that of this node.
-    Nothing,
+    Ignored,
     /// Rejects invalid ones, as Consul does, and otherwise ignores them.
-    Checked,
+    ValidatedOnly,
     /// Reads with the requested consistency.
     Consistency,
     /// Reads with the requested consistency, and can wait for a change.
@@ -84,7 +84,7 @@ pub enum Reads {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acl {
     /// Every client may use the route.
-    Nothing,
+    Public,
     /// The connection of an agent. Other clients cannot use the route.
     AgentHost,
     /// The admin socket. An agent forwards such a request only for its own administrators.
@@ -92,7 +92,7 @@ pub enum Acl {
     /// The client's own token.
     OwnToken,
     /// Depends on the operations in the body.
-    Operations,
+    PerOperation,
     /// The permission to read each host, service and check, by name.
     CatalogRead,
     /// The permission to change each of them.
@@ -107,7 +107,7 @@ pub enum Acl {
 
 /// The format of errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Errors {
+pub enum ErrorFormat {
     /// Plain text.
     Text,
     /// `{"error": …}`.
@@ -120,12 +120,12 @@ pub struct Param {
     /// The name of the parameter.
     pub name: &'static str,
     /// The description in the OpenAPI document.
-    pub about: &'static str,
+    pub description: &'static str,
 }
 
 impl Param {
-    pub(crate) const fn new(name: &'static str, about: &'static str) -> Param {
-        Param { name, about }
+    pub(crate) const fn new(name: &'static str, description: &'static str) -> Param {
+        Param { name, description }
     }
 }
 
@@ -146,10 +146,10 @@ impl RouteBuilder {
             // Never called: `RouteBuilder::handler` replaces it, and nothing else returns the route.
             handler: Handler::Process(|_, _| Err(ApiError::UnknownPath)),
             writes: Writes::No,
-            reads: Reads::Nothing,
-            tells_consistency: false,
-            acl: Acl::Nothing,
-            errors: Errors::Text,
+            reads: ReadParams::Ignored,
+            reports_consistency: false,
+            acl: Acl::Public,
+            error_format: ErrorFormat::Text,
             body: RequestBody::None,
             summary,
             params: &[],
@@ -181,15 +181,15 @@ impl RouteBuilder {
 
     /// Begins a read of the catalog, whose responses name their consistency.
     pub(crate) const fn catalog(template: &'static str, summary: &'static str) -> RouteBuilder {
-        let route = RouteBuilder::get(template, summary).reads(Reads::Blocking).acl(Acl::CatalogRead);
-        RouteBuilder(Route { tells_consistency: true, ..route.0 })
+        let route = RouteBuilder::get(template, summary).reads(ReadParams::Blocking).acl(Acl::CatalogRead);
+        RouteBuilder(Route { reports_consistency: true, ..route.0 })
     }
 
     pub(crate) const fn writes(self, writes: Writes) -> RouteBuilder {
         RouteBuilder(Route { writes, ..self.0 })
     }
 
-    pub(crate) const fn reads(self, reads: Reads) -> RouteBuilder {
+    pub(crate) const fn reads(self, reads: ReadParams) -> RouteBuilder {
         RouteBuilder(Route { reads, ..self.0 })
     }
 
@@ -198,7 +198,7 @@ impl RouteBuilder {
     }
 
     pub(crate) const fn with_json_errors(self) -> RouteBuilder {
-        RouteBuilder(Route { errors: Errors::Json, ..self.0 })
+        RouteBuilder(Route { error_format: ErrorFormat::Json, ..self.0 })
     }
 
     pub(crate) const fn body(self, body: RequestBody) -> RouteBuilder {
@@ -222,7 +222,7 @@ impl Route {
     }
 
     /// Returns whether the route has this parameter.
-    pub(crate) fn takes(&self, param: Param) -> bool {
+    pub(crate) fn has_param(&self, param: Param) -> bool {
         self.params.iter().any(|own| own.name == param.name)
     }
 }
@@ -263,7 +263,7 @@ impl Pattern {
     }
 
     /// Returns the value of the variable if `path` matches; empty if the pattern has no variable.
-    pub(crate) fn rest<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
+    pub(crate) fn match_suffix<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
         let fixed = self.fixed().as_bytes();
         let short = || fixed.strip_prefix(b"/v1").filter(|short| short.starts_with(CLUSTER));
         let rest = path.strip_prefix(fixed).or_else(|| path.strip_prefix(short()?))?;
@@ -290,7 +290,7 @@ mod tests {
             ("/v1/cluster/status", "/cluster/status", Some("")),
         ];
         for (template, path, expected) in table {
-            let rest = Pattern::new(template).rest(path.as_bytes());
+            let rest = Pattern::new(template).match_suffix(path.as_bytes());
             assert_eq!(rest, expected.map(str::as_bytes), "{template} {path}");
         }
         assert_eq!(Pattern::new("/v1/kv/{key}").variable(), Some("key"));

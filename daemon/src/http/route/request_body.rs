@@ -12,12 +12,12 @@ pub enum RequestBody {
     /// Raw bytes, such as a value or an archive.
     Bytes {
         /// A description of the bytes.
-        about: &'static str,
+        description: &'static str,
     },
     /// A form, as browsers and OAuth clients send it.
     Form {
         /// The fields of the form. Each is a text.
-        members: &'static [Param],
+        fields: &'static [Param],
     },
     /// JSON.
     Json {
@@ -40,19 +40,19 @@ impl RequestBody {
     }
 
     /// The body of a request that restores saved state.
-    pub(crate) const ARCHIVE: RequestBody = RequestBody::Bytes { about: "The archive." };
+    pub(crate) const ARCHIVE: RequestBody = RequestBody::Bytes { description: "The archive." };
 
     /// Returns OpenAPI's `requestBody`, or `None` if there is no body.
-    pub(crate) fn described(self) -> Option<Value> {
+    pub(crate) fn to_openapi(self) -> Option<Value> {
         let (media_type, schema, is_required) = match self {
             RequestBody::None => return None,
-            RequestBody::Bytes { about } => {
-                let schema = json!({ "type": "string", "format": "binary", "description": about });
+            RequestBody::Bytes { description } => {
+                let schema = json!({ "type": "string", "format": "binary", "description": description });
                 ("application/octet-stream", schema, true)
             }
-            RequestBody::Form { members } => {
-                let text = |member: &Param| json!({ "type": "string", "description": member.about });
-                let properties: Map<_, _> = members.iter().map(|one| (one.name.to_owned(), text(one))).collect();
+            RequestBody::Form { fields } => {
+                let text = |member: &Param| json!({ "type": "string", "description": member.description });
+                let properties: Map<_, _> = fields.iter().map(|one| (one.name.to_owned(), text(one))).collect();
                 ("application/x-www-form-urlencoded", json!({ "type": "object", "properties": properties }), true)
             }
             RequestBody::Json { schema, is_required } => ("application/json", schema(), is_required),

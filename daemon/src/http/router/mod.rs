@@ -6,7 +6,7 @@ mod openapi;
 #[cfg(test)]
 mod tests;
 
-use crate::http::route::{Acl, Errors, Handler, Method, Reads, Route, RouteBuilder};
+use crate::http::route::{Acl, ErrorFormat, Handler, Method, ReadParams, Route, RouteBuilder};
 use crate::http::routes::{
     acl, agent, agent_host, catalog, cluster, coordinate, event, health, identity, issuer, kv, migration, operator,
     overview, prepared_query, probes, problems, prometheus, session, snapshot, status, txn, ui,
@@ -53,15 +53,15 @@ const FAMILIES: &[&[Route]] = &[
     migration::ROUTES,
     probes::ROUTES,
     ui::ROUTES,
-    OWN,
+    OPENAPI_ROUTES,
 ];
 
 /// Every route.
-pub static ROUTES: [Route; ROUTE_COUNT] = joined();
+pub static ROUTES: [Route; ROUTE_COUNT] = concat_routes();
 
-const OWN: &[Route] = &[RouteBuilder::get("/v1/openapi.json", "Read this document")
+const OPENAPI_ROUTES: &[Route] = &[RouteBuilder::get("/v1/openapi.json", "Read this document")
     .with_json_errors()
-    .handler(Handler::Process(|_, request| Ok(request.serialized(&openapi::document()))))];
+    .handler(Handler::Process(|_, request| Ok(request.respond_json(&openapi::document()))))];
 
 const ROUTE_COUNT: usize = {
     let (mut count, mut family) = (0, 0);
@@ -72,7 +72,7 @@ const ROUTE_COUNT: usize = {
     count
 };
 
-const fn joined() -> [Route; ROUTE_COUNT] {
+const fn concat_routes() -> [Route; ROUTE_COUNT] {
     let mut routes = [FAMILIES[0][0]; ROUTE_COUNT];
     let (mut next, mut family) = (0, 0);
     while family < FAMILIES.len() {
@@ -89,23 +89,23 @@ const fn joined() -> [Route; ROUTE_COUNT] {
 
 /// The result of a search in the table.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Found<'p> {
+pub(crate) enum RouteMatch<'p> {
     /// The matching route, and the rest of the path behind its fixed part.
-    Route {
-        at: usize,
-        rest: &'p [u8],
+    Matched {
+        index: usize,
+        suffix: &'p [u8],
     },
     /// An `OPTIONS` request, which is answered with the methods of the path.
     Options {
         allow: String,
     },
     /// The path exists, but not with this method. `errors` is the error format of its routes.
-    OtherMethod {
+    WrongMethod {
         allow: String,
-        errors: Errors,
+        errors: ErrorFormat,
     },
     /// The path lacks its final slash.
-    Slash,
+    MissingSlash,
     Unknown,
 }
 
@@ -118,15 +118,15 @@ fn methods(route: &Route) -> &'static str {
 }
 
 /// Finds the route of a request; `path` is decoded and clean. If several patterns match, the first one applies, for all methods.
-pub(crate) fn find<'p>(method: &HttpMethod, path: &'p [u8]) -> Found<'p> {
+pub(crate) fn find<'p>(method: &HttpMethod, path: &'p [u8]) -> RouteMatch<'p> {
     let mut others: Vec<&Route> = Vec::new();
-    for (at, route) in ROUTES.iter().enumerate() {
-        let Some(rest) = route.pattern.rest(path) else { continue };
+    for (index, route) in ROUTES.iter().enumerate() {
+        let Some(suffix) = route.pattern.match_suffix(path) else { continue };
         if others.first().is_some_and(|first| first.template() != route.template()) {
             continue;
         }
         if methods(route).split(',').any(|name| name == method.as_str()) {
-            return Found::Route { at, rest };
+            return RouteMatch::Matched { index, suffix };
         }
         others.push(route);
     }
@@ -134,16 +134,20 @@ pub(crate) fn find<'p>(method: &HttpMethod, path: &'p [u8]) -> Found<'p> {
         let slash = ROUTES.iter().any(|route| {
             route.pattern.variable().is_some() && route.pattern.fixed().as_bytes().strip_suffix(b"/") == Some(path)
         });
-        return if slash { Found::Slash } else { Found::Unknown };
+        return if slash { RouteMatch::MissingSlash } else { RouteMatch::Unknown };
     };
-    let errors = first.errors;
+    let errors = first.error_format;
     let allow = others.iter().fold("OPTIONS".to_owned(), |allow, route| allow + "," + methods(route));
-    if method == HttpMethod::OPTIONS { Found::Options { allow } } else { Found::OtherMethod { allow, errors } }
+    if method == HttpMethod::OPTIONS {
+        RouteMatch::Options { allow }
+    } else {
+        RouteMatch::WrongMethod { allow, errors }
+    }
 }
 
 /// The kind of name in the variable part of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Names {
+pub(crate) enum PathParamKind {
     /// The path has no variable part.
     None,
     Keys,
@@ -152,12 +156,12 @@ pub(crate) enum Names {
 }
 
 /// Returns the kind of name in this path, which is decoded but may not be clean.
-pub(crate) fn names(path: &[u8]) -> Names {
-    let mut named = ROUTES.iter().filter(|route| route.pattern.rest(path).is_some_and(|rest| !rest.is_empty()));
+pub(crate) fn path_param_kind(path: &[u8]) -> PathParamKind {
+    let mut named = ROUTES.iter().filter(|route| route.pattern.match_suffix(path).is_some_and(|rest| !rest.is_empty()));
     match named.next() {
-        None => Names::None,
-        Some(route) if route.params.iter().any(|param| param.name == LITERAL) => Names::Keys,
-        Some(_) => Names::Others,
+        None => PathParamKind::None,
+        Some(route) if route.params.iter().any(|param| param.name == LITERAL) => PathParamKind::Keys,
+        Some(_) => PathParamKind::Others,
     }
 }
 
@@ -165,7 +169,8 @@ pub(crate) fn names(path: &[u8]) -> Names {
 /// the query.
 pub(crate) fn may_wait(path: &str) -> bool {
     let path = path.split('?').next().unwrap_or_default().as_bytes();
-    let waits =
-        |route: &Route| (route.reads == Reads::Blocking || route.acl == Acl::AgentHost) && route.method == Method::Get;
-    ROUTES.iter().any(|route| waits(route) && route.pattern.rest(path).is_some())
+    let waits = |route: &Route| {
+        (route.reads == ReadParams::Blocking || route.acl == Acl::AgentHost) && route.method == Method::Get
+    };
+    ROUTES.iter().any(|route| waits(route) && route.pattern.match_suffix(path).is_some())
 }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::http::route::Writes;
 
-fn found(method: &str, path: &'static str) -> Found<'static> {
+fn find_route(method: &str, path: &'static str) -> RouteMatch<'static> {
     find(&HttpMethod::from_bytes(method.as_bytes()).unwrap(), path.as_bytes())
 }
 
@@ -17,7 +17,7 @@ fn no_two_routes_answer_the_same_request() {
     for (at, route) in ROUTES.iter().enumerate() {
         let path = example(route);
         let matching: Vec<usize> = (0..ROUTES.len())
-            .filter(|n| ROUTES[*n].method == route.method && ROUTES[*n].pattern.rest(path.as_bytes()).is_some())
+            .filter(|n| ROUTES[*n].method == route.method && ROUTES[*n].pattern.match_suffix(path.as_bytes()).is_some())
             .collect();
         assert_eq!(matching, [at], "{} {path}", route.method.name());
     }
@@ -61,7 +61,7 @@ fn every_route_except_get_declares_whether_it_writes() {
 }
 
 #[test]
-fn no_handler_of_an_agent_receives_the_cluster() {
+fn agent_routes_have_no_member_handlers() {
     for route in ROUTES.iter().filter(|route| route.template().starts_with("/v1/agent/")) {
         assert!(matches!(route.handler, Handler::Agent(_) | Handler::Change), "{}", route.template());
     }
@@ -69,52 +69,58 @@ fn no_handler_of_an_agent_receives_the_cluster() {
 
 #[test]
 fn keys_are_whatever_follows_the_prefix() {
-    assert_eq!(found("GET", "/v1/kv/a/b"), Found::Route { at: 0, rest: b"a/b" });
-    assert_eq!(found("GET", "/v1/kv/"), Found::Route { at: 0, rest: b"" });
-    assert_eq!(found("PUT", "/v1/kv"), Found::Slash);
-    assert_eq!(found("GET", "/v1/nothing/list"), Found::Unknown);
-    assert_eq!(found("GET", "/v1/txn/"), Found::Unknown);
+    assert_eq!(find_route("GET", "/v1/kv/a/b"), RouteMatch::Matched { index: 0, suffix: b"a/b" });
+    assert_eq!(find_route("GET", "/v1/kv/"), RouteMatch::Matched { index: 0, suffix: b"" });
+    assert_eq!(find_route("PUT", "/v1/kv"), RouteMatch::MissingSlash);
+    assert_eq!(find_route("GET", "/v1/nothing/list"), RouteMatch::Unknown);
+    assert_eq!(find_route("GET", "/v1/txn/"), RouteMatch::Unknown);
 }
 
 #[test]
 fn a_fixed_path_takes_precedence_over_a_variable() {
-    let allow = |methods: &str| Found::OtherMethod { allow: format!("OPTIONS,{methods}"), errors: Errors::Text };
-    assert_eq!(found("GET", "/v1/agent/service/register"), allow("PUT"));
-    assert_eq!(found("PUT", "/v1/agent/service/web"), allow("GET"));
-    assert!(matches!(found("GET", "/v1/agent/service/web"), Found::Route { rest: b"web", .. }));
+    let allow =
+        |methods: &str| RouteMatch::WrongMethod { allow: format!("OPTIONS,{methods}"), errors: ErrorFormat::Text };
+    assert_eq!(find_route("GET", "/v1/agent/service/register"), allow("PUT"));
+    assert_eq!(find_route("PUT", "/v1/agent/service/web"), allow("GET"));
+    assert!(matches!(find_route("GET", "/v1/agent/service/web"), RouteMatch::Matched { suffix: b"web", .. }));
 }
 
 #[test]
 fn a_wrong_method_gets_the_allowed_ones_in_order() {
     let allow = || "OPTIONS,GET,PUT,DELETE".to_owned();
     for method in ["POST", "PATCH", "HEAD"] {
-        assert_eq!(found(method, "/v1/kv/a"), Found::OtherMethod { allow: allow(), errors: Errors::Text });
+        assert_eq!(
+            find_route(method, "/v1/kv/a"),
+            RouteMatch::WrongMethod { allow: allow(), errors: ErrorFormat::Text }
+        );
     }
-    assert_eq!(found("OPTIONS", "/v1/kv/a"), Found::Options { allow: allow() });
-    let txn = Found::OtherMethod { allow: "OPTIONS,PUT".to_owned(), errors: Errors::Text };
-    assert_eq!(found("POST", "/v1/txn"), txn);
+    assert_eq!(find_route("OPTIONS", "/v1/kv/a"), RouteMatch::Options { allow: allow() });
+    let txn = RouteMatch::WrongMethod { allow: "OPTIONS,PUT".to_owned(), errors: ErrorFormat::Text };
+    assert_eq!(find_route("POST", "/v1/txn"), txn);
 }
 
 #[test]
 fn head_works_wherever_get_does_outside_of_the_api() {
     for path in ["/", "/ui/", "/ui/0123456789abcdef/app.js", "/health/ready", "/metrics"] {
-        assert!(matches!(found("GET", path), Found::Route { .. }), "{path}");
-        assert_eq!(found("HEAD", path), found("GET", path));
-        assert_eq!(found("OPTIONS", path), Found::Options { allow: "OPTIONS,GET,HEAD".to_owned() });
+        assert!(matches!(find_route("GET", path), RouteMatch::Matched { .. }), "{path}");
+        assert_eq!(find_route("HEAD", path), find_route("GET", path));
+        assert_eq!(find_route("OPTIONS", path), RouteMatch::Options { allow: "OPTIONS,GET,HEAD".to_owned() });
     }
 }
 
 #[test]
-fn the_cluster_has_two_names() {
+fn cluster_routes_match_with_and_without_the_version_prefix() {
     for path in ["/v1/cluster/status", "/cluster/status"] {
-        let Found::Route { at, .. } = found("GET", path) else { panic!("{path} is not found") };
-        assert_eq!(ROUTES[at].template(), "/v1/cluster/status");
+        let RouteMatch::Matched { index, .. } = find_route("GET", path) else { panic!("{path} is not found") };
+        assert_eq!(ROUTES[index].template(), "/v1/cluster/status");
     }
     for path in ["/v1/cluster/join-token/abcdefg2", "/cluster/join-token/abcdefg2"] {
-        let Found::Route { at, rest: b"abcdefg2" } = found("DELETE", path) else { panic!("{path} is not found") };
-        assert_eq!(ROUTES[at].template(), "/v1/cluster/join-token/{id}");
+        let RouteMatch::Matched { index, suffix: b"abcdefg2" } = find_route("DELETE", path) else {
+            panic!("{path} is not found")
+        };
+        assert_eq!(ROUTES[index].template(), "/v1/cluster/join-token/{id}");
     }
-    assert_eq!(found("GET", "/txn"), Found::Unknown);
+    assert_eq!(find_route("GET", "/txn"), RouteMatch::Unknown);
 }
 
 #[test]

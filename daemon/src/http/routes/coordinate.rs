@@ -1,15 +1,17 @@
 //! `/v1/coordinate/*`: valid responses without coordinates. Consul estimates distances between hosts by gossip, which Konsul does not have.
 
 use crate::acl::Guard;
-use crate::go_format::object::{self, Members, Object};
+use crate::go_format::object::{self, FieldList, Object};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::headers;
 use crate::http::protocol::upload::{self, Upload};
-use crate::http::read::query::{Answer, Query, ReadResult};
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder, done};
+use crate::http::read::query::{Query, QueryResponse, ReadResult};
+use crate::http::route::{
+    Acl, DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder, ready_future,
+};
 use crate::watch::Topic;
 use hyper::Response;
 use konsul_state::{Index, Level, Resource, View};
@@ -19,16 +21,16 @@ use std::sync::Arc;
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/v1/coordinate/datacenters", "Read the datacenter, which has no coordinates")
         .params(&[PRETTY])
-        .handler(Handler::Member(|_, request, _| done(Ok(datacenters(request))))),
+        .handler(Handler::Member(|_, request, _| ready_future(Ok(datacenters(request))))),
     RouteBuilder::get("/v1/coordinate/nodes", "Always an empty list, because hosts have no coordinates")
         .acl(Acl::CatalogRead)
-        .reads(Reads::Blocking)
+        .reads(ReadParams::Blocking)
         .params(&[DC, PRETTY])
         .handler(Handler::Query(|request| Ok(Arc::new(NoCoordinates { pretty: request.pretty() })))),
     RouteBuilder::get("/v1/coordinate/node/{node}", "Always 404, because hosts have no coordinates")
         .acl(Acl::CatalogRead)
         .params(&[NODE, DC])
-        .handler(Handler::Member(|_, _, _| done(Ok(headers::response(status::ABSENT, Body::EMPTY))))),
+        .handler(Handler::Member(|_, _, _| ready_future(Ok(headers::response(status::ABSENT, Body::EMPTY))))),
     RouteBuilder::new(Method::Put, "/v1/coordinate/update", "Accepted for Consul's clients, without effect")
         .acl(Acl::CatalogWrite)
         .params(&[DC, PRETTY])
@@ -39,7 +41,7 @@ pub(crate) const ROUTES: &[Route] = &[
 const NODE: Param = Param::new("node", "Name of the host.");
 
 fn datacenters(request: &ApiRequest<'_>) -> Response<Body> {
-    request.serialized(&json!([{ "Datacenter": request.datacenter, "AreaID": "wan", "Coordinates": [] }]))
+    request.respond_json(&json!([{ "Datacenter": request.datacenter, "AreaID": "wan", "Coordinates": [] }]))
 }
 
 async fn update(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
@@ -59,8 +61,8 @@ impl Object<'_> for Update {
     const NAME: &'static str = "CoordinateUpdateRequest";
     const IGNORES_UNKNOWN: bool = true;
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("Node", &mut self.node, "The name of the host.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("Node", &mut self.node, "The name of the host.");
     }
 }
 
@@ -75,7 +77,7 @@ impl Query for NoCoordinates {
         Vec::new()
     }
 
-    fn look(&self, _: &View, _: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
-        ReadResult::of(Index::new(1), seen, || Answer::json(b"[]".to_vec(), self.pretty, limits)).map(Some)
+    fn read_inline(&self, _: &View, _: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+        ReadResult::of(Index::new(1), seen, || QueryResponse::json(b"[]".to_vec(), self.pretty, limits)).map(Some)
     }
 }

@@ -9,8 +9,8 @@ use crate::http::context::{ApiRequest, Context};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::read::query::{Answer, Large, Query, ReadResult};
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder};
 use crate::watch::Topic;
 use konsul_state::{Event, Index, Level, Resource, StateError, View, WatchKind};
 use regex::Regex;
@@ -22,11 +22,11 @@ pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::write(Method::Put, "/v1/event/fire/{name}", "Fire an event")
         .acl(Acl::Write(Resource::Event))
         .params(&[NAME_IN_PATH, NODE, SERVICE, TAG, DC, PRETTY])
-        .body(RequestBody::Bytes { about: "The payload, up to 4096 bytes." })
+        .body(RequestBody::Bytes { description: "The payload, up to 4096 bytes." })
         .handler(Handler::Member(|context, request, body| Box::pin(fire(context, request, body)))),
     RouteBuilder::get("/v1/event/list", "List the newest 256 events")
         .acl(Acl::Read(Resource::Event))
-        .reads(Reads::Blocking)
+        .reads(ReadParams::Blocking)
         .params(&[NAME, DC, PRETTY])
         .handler(Handler::Query(|request| Ok(Arc::new(EventList::of(request))))),
 ];
@@ -38,15 +38,16 @@ const SERVICE: Param = Param::new("service", "Only for hosts with a service whos
 const TAG: Param = Param::new("tag", "Only for hosts where such a service has a matching tag.");
 
 /// Events carry short messages, not data.
-const PAYLOAD: Limit = Limit { bytes_max: 4096, advice: "Write larger data to a key, and send the name of the key." };
+const PAYLOAD_LIMIT: Limit =
+    Limit { bytes_max: 4096, advice: "Write larger data to a key, and send the name of the key." };
 
 async fn fire(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let name = request.name_in_path("Missing name")?;
     let [node, service, tag] = ["node", "service", "tag"].map(|name| request.query.text(name));
     check_filters(&node, &service, &tag)?;
-    let payload = upload::read(body, PAYLOAD).await?;
+    let payload = upload::read(body, PAYLOAD_LIMIT).await?;
     let event = Event {
-        salt: chance(),
+        salt: random_bytes(),
         name: &name,
         payload: &payload,
         node_filter: &node,
@@ -54,11 +55,11 @@ async fn fire(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiR
         tag_filter: &tag,
     };
     let may_fire = |guard: &Guard, _: &View| Ok(guard.require(Resource::Event, event.name.as_bytes(), Level::Write)?);
-    let fired = context.changes(request).propose(&event, may_fire).await?;
-    Ok(request.serialized(&konsul_api::event::Event { l_time: 0, ..described(&event, fired.index) }))
+    let fired = context.client_proposer(request).propose(&event, may_fire).await?;
+    Ok(request.respond_json(&konsul_api::event::Event { l_time: 0, ..to_api(&event, fired.index) }))
 }
 
-fn chance() -> [u8; 8] {
+fn random_bytes() -> [u8; 8] {
     let mut salt = [0; 8];
     salt.copy_from_slice(&Uuid::new_v4().as_bytes()[..8]);
     salt
@@ -90,7 +91,7 @@ struct EventList {
 
 impl EventList {
     fn of(request: &ApiRequest<'_>) -> EventList {
-        let name = request.query.given("name").map(String::from_utf8_lossy);
+        let name = request.query.non_empty("name").map(String::from_utf8_lossy);
         EventList { name: name.map(Cow::into_owned), host: request.node_name.to_owned(), pretty: request.pretty() }
     }
 
@@ -98,15 +99,15 @@ impl EventList {
     fn read(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<ReadResult, ApiError> {
         let (mut newest, mut events) = (Index::new(1), Vec::new());
         for row in view.events()? {
-            if guard.shows_event(row.value.name) && self.has(&row.value, view)? {
+            if guard.shows_event(row.value.name) && self.includes(&row.value, view)? {
                 newest = row.create_index;
-                events.push(described(&row.value, row.create_index));
+                events.push(to_api(&row.value, row.create_index));
             }
         }
-        ReadResult::of(newest, seen, || Answer::serialized(&events, self.pretty, limits))
+        ReadResult::of(newest, seen, || QueryResponse::serialized(&events, self.pretty, limits))
     }
 
-    fn has(&self, event: &Event<'_>, view: &View) -> Result<bool, StateError> {
+    fn includes(&self, event: &Event<'_>, view: &View) -> Result<bool, StateError> {
         if self.name.as_ref().is_some_and(|name| name != event.name) || !matches(event.node_filter, &self.host) {
             return Ok(false);
         }
@@ -133,12 +134,18 @@ impl Query for EventList {
         }]
     }
 
-    fn tells_contact(&self) -> bool {
+    fn reports_last_contact(&self) -> bool {
         false
     }
 
     /// The filters of 256 events can take seconds to compile, so a thread that serves requests compiles none.
-    fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+    fn read_inline(
+        &self,
+        view: &View,
+        guard: &Guard,
+        seen: u64,
+        limits: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError> {
         let has_filter = |event: &Event<'_>| !event.node_filter.is_empty() || !event.service_filter.is_empty();
         if view.events()?.iter().any(|row| has_filter(&row.value)) {
             return Ok(None);
@@ -146,12 +153,12 @@ impl Query for EventList {
         self.read(view, guard, seen, limits).map(Some)
     }
 
-    fn large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<Large, ApiError> {
-        self.read(view, guard, 0, limits).map(Large::Whole)
+    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
+        self.read(view, guard, 0, limits).map(LargeRead::Whole)
     }
 }
 
-fn described(event: &Event<'_>, index: Index) -> konsul_api::event::Event {
+fn to_api(event: &Event<'_>, index: Index) -> konsul_api::event::Event {
     konsul_api::event::Event {
         id: Uuid::from_bytes(event.id(index)).to_string(),
         name: event.name.to_owned(),

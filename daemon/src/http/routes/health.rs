@@ -6,9 +6,9 @@ use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query::parse_bool;
 use crate::http::read::Query;
 use crate::http::route::{DC, Handler, PRETTY, Param, Route, RouteBuilder};
-use crate::http::routes::catalog::asked;
-use crate::http::routes::catalog::choice::{CACHED, FILTER, NEAR, NODE_META, TAG};
-use crate::http::routes::catalog::query::What;
+use crate::http::routes::catalog::catalog_query;
+use crate::http::routes::catalog::query::LookupKind;
+use crate::http::routes::catalog::selection::{CACHED, FILTER, NEAR, NODE_META, TAG};
 use konsul_state::CheckStatus;
 use std::sync::Arc;
 
@@ -18,13 +18,13 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::Query(service)),
     RouteBuilder::catalog("/v1/health/checks/{service}", "List the checks of a service")
         .params(&[SERVICE, NODE_META, NEAR, FILTER, DC, PRETTY])
-        .handler(Handler::Query(of_service)),
+        .handler(Handler::Query(service_checks)),
     RouteBuilder::catalog("/v1/health/node/{node}", "List the checks of a host")
         .params(&[NODE, FILTER, DC, PRETTY])
-        .handler(Handler::Query(of_node)),
+        .handler(Handler::Query(node_checks)),
     RouteBuilder::catalog("/v1/health/state/{state}", "List the checks with a status")
         .params(&[STATE, NODE_META, NEAR, FILTER, DC, PRETTY])
-        .handler(Handler::Query(in_state)),
+        .handler(Handler::Query(checks_in_state)),
 ];
 
 const SERVICE: Param = Param::new("service", "Name of the service.");
@@ -35,21 +35,21 @@ pub(crate) const PASSING: Param =
 
 fn service(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let name = request.name_in_path("Missing service name")?;
-    asked(request, What::Checked { name, passing: is_passing(request)? }, CHECKED_INSTANCE)
+    catalog_query(request, LookupKind::ServiceHealth { name, passing: is_passing(request)? }, CHECKED_INSTANCE)
 }
 
-fn of_service(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    asked(request, What::ChecksOfService { name: request.name_in_path("Missing service name")? }, CHECK)
+fn service_checks(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    catalog_query(request, LookupKind::ChecksOfService { name: request.name_in_path("Missing service name")? }, CHECK)
 }
 
-fn of_node(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    asked(request, What::ChecksOfNode { name: request.name_in_path("Missing node name")? }, CHECK)
+fn node_checks(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    catalog_query(request, LookupKind::ChecksOfNode { name: request.name_in_path("Missing node name")? }, CHECK)
 }
 
-fn in_state(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+fn checks_in_state(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let state = request.name_in_path("Missing check state")?;
     let status = CheckStatus::from_word(&state);
-    asked(request, What::ChecksInState { status, is_any: state == "any" }, CHECK)
+    catalog_query(request, LookupKind::ChecksInState { status, is_any: state == "any" }, CHECK)
 }
 
 /// Returns the value of `passing`. Without a value the parameter means true, but unlike other parameters it can also be false.

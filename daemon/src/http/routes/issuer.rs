@@ -4,12 +4,12 @@
 //! The addresses in these responses come from the tenant's record, never from the request. Errors follow RFC 6749.
 
 use crate::http::context::{ApiRequest, Context};
+use crate::http::permissions;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, value};
 use crate::http::protocol::query::QueryString;
 use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::rights;
 use crate::http::route::{Handler, Method, Param, RequestBody, Route, RouteBuilder};
 use crate::issuer::{Grant, GrantError, Issued, Tenant};
 use crate::metrics::IssuerMetric;
@@ -33,7 +33,7 @@ pub(crate) const ROUTES: &[Route] = &[
     .handler(Handler::Member(|context, request, _| Box::pin(async { document(context, request) }))),
     RouteBuilder::new(Method::Post, "/t/{path}", "Issue a signed token to a client of a tenant: TENANT/token")
         .params(&[PATH])
-        .body(RequestBody::Form { members: &FORM_MEMBERS })
+        .body(RequestBody::Form { fields: &FORM_FIELDS })
         .with_json_errors()
         .handler(Handler::Member(|context, request, body| Box::pin(token(context, request, body)))),
     RouteBuilder::get(
@@ -42,14 +42,16 @@ pub(crate) const ROUTES: &[Route] = &[
     )
     .params(&[TENANT])
     .with_json_errors()
-    .handler(Handler::Member(|context, request, _| Box::pin(async { description(context, request, request.rest) }))),
+    .handler(Handler::Member(|context, request, _| {
+        Box::pin(async { metadata(context, request, request.path_suffix) })
+    })),
 ];
 
 const PATH: Param = Param::new("path", "The name of the tenant, and the document.");
 const TENANT: Param = Param::new("tenant", "The name of the tenant.");
 
 /// The fields of the form. [`grant`] reads them.
-const FORM_MEMBERS: [Param; 5] = [
+const FORM_FIELDS: [Param; 5] = [
     Param::new("grant_type", "Always `client_credentials`."),
     Param::new("client_id", "The client, unless the header Authorization names it."),
     Param::new("client_secret", "Its secret, unless the header Authorization contains it."),
@@ -60,14 +62,14 @@ const FORM_MEMBERS: [Param; 5] = [
 const CLIENT_CREDENTIALS: &str = "client_credentials";
 const FORM: &[u8] = b"application/x-www-form-urlencoded";
 /// How long verifiers may cache the documents.
-const CACHED: HeaderValue = HeaderValue::from_static("max-age=300");
-const BODY: Limit = Limit { bytes_max: 16 << 10, advice: "A request for a token is short." };
+const CACHE_POLICY: HeaderValue = HeaderValue::from_static("max-age=300");
+const BODY_LIMIT: Limit = Limit { bytes_max: 16 << 10, advice: "A request for a token is short." };
 /// How long one wrong secret counts towards the limit. Clients that exceed it get this time as `Retry-After`.
-const WAIT_S: u32 = 6;
+const RETRY_AFTER_S: u32 = 6;
 
 /// The metadata document, which verifiers and clients read first.
 #[derive(Serialize)]
-struct Description<'t> {
+struct IssuerMetadata<'t> {
     issuer: &'t str,
     jwks_uri: String,
     token_endpoint: String,
@@ -85,27 +87,27 @@ fn tenant(context: &Context, name: &[u8]) -> Result<Tenant, ApiError> {
 }
 
 fn no_tenant() -> ApiError {
-    ApiError::absent("no tenant has this address")
+    ApiError::not_found("no tenant has this address")
 }
 
 fn document(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let split = request.rest.iter().position(|byte| *byte == b'/').ok_or_else(no_tenant)?;
-    let (name, document) = request.rest.split_at(split);
+    let split = request.path_suffix.iter().position(|byte| *byte == b'/').ok_or_else(no_tenant)?;
+    let (name, document) = request.path_suffix.split_at(split);
     match document {
         b"/jwks.json" => {
             let name = tenant(context, name)?.name;
-            Ok(published(request, context.cluster.issuer.records().keys(&name)?.published().into_bytes()))
+            Ok(public_response(request, context.cluster.issuer.records().keys(&name)?.published().into_bytes()))
         }
         b"/.well-known/openid-configuration" | b"/.well-known/oauth-authorization-server" => {
-            description(context, request, name)
+            metadata(context, request, name)
         }
-        _ => Err(ApiError::absent("a tenant has no such document")),
+        _ => Err(ApiError::not_found("a tenant has no such document")),
     }
 }
 
-fn description(context: &Context, request: &ApiRequest<'_>, name: &[u8]) -> ApiResult {
+fn metadata(context: &Context, request: &ApiRequest<'_>, name: &[u8]) -> ApiResult {
     let Tenant { issuer, .. } = tenant(context, name)?;
-    let description = Description {
+    let description = IssuerMetadata {
         jwks_uri: format!("{issuer}/jwks.json"),
         token_endpoint: format!("{issuer}/token"),
         issuer: &issuer,
@@ -115,11 +117,11 @@ fn description(context: &Context, request: &ApiRequest<'_>, name: &[u8]) -> ApiR
         subject_types_supported: ["public"],
         id_token_signing_alg_values_supported: ["RS256"],
     };
-    Ok(published(request, serde_json::to_vec(&description).expect("texts only")))
+    Ok(public_response(request, serde_json::to_vec(&description).expect("texts only")))
 }
 
 /// Returns a public document. Its bytes are the same on every node, and so is its entity tag.
-fn published(request: &ApiRequest<'_>, text: Vec<u8>) -> Response<Body> {
+fn public_response(request: &ApiRequest<'_>, text: Vec<u8>) -> Response<Body> {
     let tag = format!("\"{}\"", URL_SAFE_NO_PAD.encode(&Sha256::digest(&text)[..16]));
     let known = request.headers.get(IF_NONE_MATCH).and_then(|known| known.to_str().ok()).unwrap_or_default();
     let is_known = known.split(',').any(|known| known.trim().trim_start_matches("W/") == tag);
@@ -127,27 +129,27 @@ fn published(request: &ApiRequest<'_>, text: Vec<u8>) -> Response<Body> {
         true => headers::response(StatusCode::NOT_MODIFIED, Body::EMPTY),
         false => headers::ok(value::JSON, Body::from(text)),
     };
-    response.headers_mut().insert(CACHE_CONTROL, CACHED);
+    response.headers_mut().insert(CACHE_CONTROL, CACHE_POLICY);
     response.headers_mut().insert(ETAG, headers::text_value(&tag));
     response
 }
 
 /// An error response as defined in RFC 6749, section 5.2.
 #[derive(Debug, PartialEq, Eq)]
-struct Refused {
+struct OauthError {
     status: StatusCode,
     error: &'static str,
     text: String,
 }
 
-impl Refused {
-    fn request(text: &str) -> Refused {
-        Refused { status: StatusCode::BAD_REQUEST, error: "invalid_request", text: text.to_owned() }
+impl OauthError {
+    fn invalid_request(text: &str) -> OauthError {
+        OauthError { status: StatusCode::BAD_REQUEST, error: "invalid_request", text: text.to_owned() }
     }
 }
 
-impl From<GrantError> for Refused {
-    fn from(why: GrantError) -> Refused {
+impl From<GrantError> for OauthError {
+    fn from(why: GrantError) -> OauthError {
         let (status, error) = match &why {
             GrantError::Client => (StatusCode::UNAUTHORIZED, "invalid_client"),
             GrantError::Scope(_) => (StatusCode::BAD_REQUEST, "invalid_scope"),
@@ -156,35 +158,35 @@ impl From<GrantError> for Refused {
             GrantError::TooMany | GrantError::Busy => (StatusCode::TOO_MANY_REQUESTS, "temporarily_unavailable"),
             GrantError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "temporarily_unavailable"),
         };
-        Refused { status, error, text: why.to_string() }
+        OauthError { status, error, text: why.to_string() }
     }
 }
 
 async fn token(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let name = request.rest.strip_suffix(b"/token").map(|name| tenant(context, name));
+    let name = request.path_suffix.strip_suffix(b"/token").map(|name| tenant(context, name));
     let name = match name.unwrap_or_else(|| Err(no_tenant())) {
         Ok(tenant) => tenant.name,
         Err(ApiError::Text { status: status @ StatusCode::NOT_FOUND, text }) => {
-            return Ok(refuse(&Refused { status, error: "invalid_request", text: text.into_owned() }));
+            return Ok(refuse(&OauthError { status, error: "invalid_request", text: text.into_owned() }));
         }
         Err(error) => return Err(error),
     };
-    let body = upload::read(body, BODY).await?;
+    let body = upload::read(body, BODY_LIMIT).await?;
     let grant = match grant(request, name, &body) {
         Ok(grant) => grant,
         Err(refused) => {
-            context.host.metrics.issuer.asked(IssuerMetric::Request);
+            context.host.metrics.issuer.token_requests(IssuerMetric::Request);
             return Ok(refuse(&refused));
         }
     };
     let from = request.client.address();
     Ok(match context.cluster.issuer.issue(from, &grant).await {
-        Ok(Issued { token, life, scopes }) => {
-            let mut answer = json!({ "access_token": token, "token_type": "Bearer", "expires_in": life.as_secs() });
+        Ok(Issued { token, lifetime, scopes }) => {
+            let mut reply = json!({ "access_token": token, "token_type": "Bearer", "expires_in": lifetime.as_secs() });
             if !scopes.is_empty() {
-                answer["scope"] = scopes.join(" ").into();
+                reply["scope"] = scopes.join(" ").into();
             }
-            let mut response = request.serialized(&answer);
+            let mut response = request.respond_json(&reply);
             headers::no_store(response.headers_mut());
             response
         }
@@ -192,7 +194,7 @@ async fn token(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Api
     })
 }
 
-fn refuse(Refused { status, error, text }: &Refused) -> Response<Body> {
+fn refuse(OauthError { status, error, text }: &OauthError) -> Response<Body> {
     let body = json!({ "error": error, "error_description": text }).to_string();
     let mut response = headers::response(*status, Body::from(body.into_bytes()));
     let headers = response.headers_mut();
@@ -203,15 +205,15 @@ fn refuse(Refused { status, error, text }: &Refused) -> Response<Body> {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"token\""));
         }
         StatusCode::TOO_MANY_REQUESTS => {
-            headers.insert(RETRY_AFTER, HeaderValue::from(WAIT_S));
+            headers.insert(RETRY_AFTER, HeaderValue::from(RETRY_AFTER_S));
         }
         _ => {}
     }
     response
 }
 
-fn clear_text() -> Refused {
-    Refused::request("secrets are not accepted in clear text; use https")
+fn clear_text_error() -> OauthError {
+    OauthError::invalid_request("secrets are not accepted in clear text; use https")
 }
 
 /// Returns whether clients send their secret to this route.
@@ -221,48 +223,52 @@ pub(crate) fn receives_secret(route: &Route) -> bool {
 
 /// Returns the response to a client that sends a secret in clear text. An agent does not forward such a request.
 pub(crate) fn refuse_clear_text() -> Response<Body> {
-    refuse(&clear_text())
+    refuse(&clear_text_error())
 }
 
 /// Parses the token request, including the client's secret.
-fn grant(api_request: &ApiRequest<'_>, tenant: String, body: &[u8]) -> Result<Grant, Refused> {
+fn grant(api_request: &ApiRequest<'_>, tenant: String, body: &[u8]) -> Result<Grant, OauthError> {
     if api_request.client.sends_clear_text() {
-        return Err(clear_text());
+        return Err(clear_text_error());
     }
     if ["client_secret", "client_id"].iter().any(|name| api_request.query.has(name)) {
-        return Err(Refused::request(
+        return Err(OauthError::invalid_request(
             "secrets are not accepted in the URL, because URLs are logged; send them in the body",
         ));
     }
     let kind = api_request.headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
     if !kind.get(..FORM.len()).is_some_and(|kind| kind.eq_ignore_ascii_case(FORM)) {
-        return Err(Refused::request("the body is a form: application/x-www-form-urlencoded"));
+        return Err(OauthError::invalid_request("the body is a form: application/x-www-form-urlencoded"));
     }
-    let unreadable = |_| Refused::request("the form cannot be read");
-    let text = std::str::from_utf8(body).map_err(|_| Refused::request("the form cannot be read"))?;
+    let unreadable = |_| OauthError::invalid_request("the form cannot be read");
+    let text = std::str::from_utf8(body).map_err(|_| OauthError::invalid_request("the form cannot be read"))?;
     let form = QueryString::parse(Some(text)).map_err(unreadable)?;
     let one = |name: &str| {
         let mut values = form.texts(name).filter(|value| !value.is_empty());
         let first = values.next();
-        if values.next().is_some() { Err(Refused::request(&format!("{name} appears twice"))) } else { Ok(first) }
+        if values.next().is_some() {
+            Err(OauthError::invalid_request(&format!("{name} appears twice")))
+        } else {
+            Ok(first)
+        }
     };
     match one("grant_type")?.as_deref() {
         Some(CLIENT_CREDENTIALS) => {}
-        None => return Err(Refused::request("grant_type is missing; it is client_credentials")),
+        None => return Err(OauthError::invalid_request("grant_type is missing; it is client_credentials")),
         Some(_) => {
             let text = "the only grant_type is client_credentials".to_owned();
-            return Err(Refused { status: StatusCode::BAD_REQUEST, error: "unsupported_grant_type", text });
+            return Err(OauthError { status: StatusCode::BAD_REQUEST, error: "unsupported_grant_type", text });
         }
     }
     let in_form = (one("client_id")?, one("client_secret")?);
-    let (client, secret) = match (basic(api_request)?, in_form) {
+    let (client, secret) = match (basic_auth(api_request)?, in_form) {
         (Some(_), (_, Some(_))) => {
-            return Err(Refused::request(
+            return Err(OauthError::invalid_request(
                 "the request contains the secret twice; send it only in the header or in the body",
             ));
         }
         (Some((client, _)), (Some(other), _)) if client != other => {
-            return Err(Refused::request("client_id differs from the client in the header Authorization"));
+            return Err(OauthError::invalid_request("client_id differs from the client in the header Authorization"));
         }
         (Some(shown), _) => shown,
         (None, (Some(client), Some(secret))) => (client, secret),
@@ -271,14 +277,15 @@ fn grant(api_request: &ApiRequest<'_>, tenant: String, body: &[u8]) -> Result<Gr
     let scopes = one("scope")?.map(|scope| scope.split_ascii_whitespace().map(str::to_owned).collect());
     let audiences = form.texts("audience").chain(form.texts("resource")).filter(|text| !text.is_empty()).collect();
     // Programs read the secret from files, which end with a line break.
-    let secret = rights::hash(secret.trim().as_bytes());
+    let secret = permissions::hash(secret.trim().as_bytes());
     Ok(Grant { tenant, client, secret, scopes, audiences })
 }
 
 /// Parses client and secret from the header `Authorization`. Each is form-encoded (RFC 6749, section 2.3.1).
-fn basic(api_request: &ApiRequest<'_>) -> Result<Option<(String, String)>, Refused> {
+fn basic_auth(api_request: &ApiRequest<'_>) -> Result<Option<(String, String)>, OauthError> {
     let Some(header) = api_request.headers.get(AUTHORIZATION) else { return Ok(None) };
-    let unreadable = || Refused::request("the header Authorization has to be `Basic` with client and secret");
+    let unreadable =
+        || OauthError::invalid_request("the header Authorization has to be `Basic` with client and secret");
     let (scheme, coded) = header.as_bytes().split_at_checked(6).ok_or_else(unreadable)?;
     if !scheme.eq_ignore_ascii_case(b"basic ") {
         return Err(unreadable());

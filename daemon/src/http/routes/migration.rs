@@ -12,7 +12,7 @@ use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::route::{Acl, Handler, Method, Param, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::route::{Acl, Handler, Method, Param, ReadParams, RequestBody, Route, RouteBuilder};
 use crate::http::routes::snapshot::consul::receive;
 use crate::http::routes::{acl, agent, prepared_query, session};
 use crate::http::servers::AgentContext;
@@ -30,7 +30,7 @@ use uuid::Uuid;
 
 pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, "/v1/internal/migration/state", "Read the state of the move from Consul")
-        .reads(Reads::Blocking)
+        .reads(ReadParams::Blocking)
         .handler(Handler::Member(|context, request, _| Box::pin(state(context, request)))),
     route(Method::Put, "/v1/internal/migration/state", "Replace the state of the move")
         .params(&[CAS])
@@ -45,7 +45,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::Member(|context, request, _| Box::pin(token(context, request)))),
     route(Method::Put, "/v1/internal/migration/keys", "Replace all keys by those of Consul")
         .params(&[COUNT, BEYOND])
-        .body(RequestBody::Bytes { about: "One entry of `/v1/kv` in each line." })
+        .body(RequestBody::Bytes { description: "One entry of `/v1/kv` in each line." })
         .handler(Handler::Member(|context, request, body| Box::pin(keys(context, request, body)))),
     route(Method::Put, "/v1/internal/migration/session/{id}", "Create a session with the id that it has in Consul")
         .params(&[ID])
@@ -75,11 +75,11 @@ const CAS: Param = Param::new("cas", "The index of the state that is replaced; 0
 const COUNT: Param = Param::new("count", "The number of entries in the body.");
 const BEYOND: Param = Param::new("beyond", "The log continues beyond this index, and so do the indexes of all keys.");
 const ID: Param = Param::new("id", "A UUID.");
-const JSON: RequestBody = RequestBody::Bytes { about: "An object in JSON." };
+const JSON: RequestBody = RequestBody::Bytes { description: "An object in JSON." };
 
 const STATE: &[u8] = b"migration/state";
 const REPORTS: &str = "migration/report/";
-const RECORD: Limit = Limit { bytes_max: 128 << 10, advice: "Shorten its lists." };
+const RECORD_LIMIT: Limit = Limit { bytes_max: 128 << 10, advice: "Shorten its lists." };
 
 const fn route(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
     RouteBuilder::new(method, template, summary).acl(Acl::Administrator)
@@ -97,7 +97,7 @@ fn require_server(context: &Context, request: &ApiRequest<'_>) -> Result<(), Api
 
 fn id(context: &Context, request: &ApiRequest<'_>) -> Result<Uuid, ApiError> {
     require_server(context, request)?;
-    Uuid::try_parse_ascii(request.rest).map_err(|_| ApiError::bad_request("the id is not a UUID"))
+    Uuid::try_parse_ascii(request.path_suffix).map_err(|_| ApiError::bad_request("the id is not a UUID"))
 }
 
 /// Returns a record and its index, including every acknowledged change.
@@ -112,10 +112,10 @@ async fn state(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     loop {
         changes.mark_unchanged();
         let (state, index) = record(context, STATE).await?;
-        let is_known = request.options.seen == Some(index.get());
+        let is_known = request.options.seen_index == Some(index.get());
         if !is_known || Instant::now() >= end || context.stop.is_cancelled() {
             let mut response = request.json(state);
-            headers::read_meta(response.headers_mut(), index, context.contact());
+            headers::add_query_meta(response.headers_mut(), index, context.leader_contact());
             return Ok(response);
         }
         tokio::select! {
@@ -127,10 +127,10 @@ async fn state(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 
 /// Writes a record if it has this index. Responds with whether it had.
 async fn write(context: &Context, request: &ApiRequest<'_>, (key, index): (&[u8], u64), body: Upload) -> ApiResult {
-    let value = upload::read(body, RECORD).await?;
+    let value = upload::read(body, RECORD_LIMIT).await?;
     serde_json::from_slice::<Map<String, Value>>(&value).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let written = context.cluster.consensus.propose(&WriteRecord { key, value: &value, index }).await?;
-    Ok(request.serialized(&written.outcome))
+    Ok(request.respond_json(&written.outcome))
 }
 
 async fn set_state(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
@@ -154,12 +154,12 @@ async fn reports(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
             serde_json::from_slice(report).map_err(|error| ApiError::Unexpected { what: error.to_string() })?;
         reports.insert(String::from_utf8_lossy(&key[REPORTS.len()..]).into_owned(), report);
     }
-    Ok(request.serialized(&reports))
+    Ok(request.respond_json(&reports))
 }
 
 async fn token(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     Ok(request
-        .serialized(&acl::token::with_description(context, &rollback_token_description(request.node_name)).await?))
+        .respond_json(&acl::token::find_by_description(context, &rollback_token_description(request.node_name)).await?))
 }
 
 /// Replaces the keys as a restore does. So it is atomic, and no index or lock index is lower than it was in Consul.
@@ -167,7 +167,7 @@ async fn keys(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiR
     require_server(context, request)?;
     let count = request.query.uint(COUNT.name)?.ok_or_else(|| ApiError::bad_request("Missing count"))?;
     let origin = Origin { cluster_id: None, index: request.query.uint(BEYOND.name)?.unwrap_or(0) };
-    let limits = context.host.limits.hold();
+    let limits = context.host.limits.current_owned();
     let lines = receive(body, &context.host.work_dir, limits.restore_bytes_max).await?;
     let (mut chunker, chunks) = Chunker::channel();
     // The task ends when its entries are no longer received.
@@ -183,7 +183,7 @@ async fn keys(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiR
         attempt.end(&replaced);
         replaced
     });
-    Ok(request.serialized(&replacing.await??.index.get()))
+    Ok(request.respond_json(&replacing.await??.index.get()))
 }
 
 fn read_entries(mut lines: File, value_bytes_max: u64, to: &mut Chunker) -> Result<(), String> {
@@ -202,13 +202,13 @@ fn read_entries(mut lines: File, value_bytes_max: u64, to: &mut Chunker) -> Resu
 
 /// Lists what is needed to register the services and checks of this agent of Consul. It may contain secrets.
 async fn definitions(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let own = context.agent.own().await?;
+    let own = context.agent.own_rows().await?;
     let list = move || {
         let is_in_file = |origin| origin == konsul_state::Origin::File;
         let services = own.services()?;
         let services = services.iter().map(|row| &row.value);
         let services =
-            services.map(|it| DefinedService { service: agent::described(it), is_in_file: is_in_file(it.origin) });
+            services.map(|it| DefinedService { service: agent::to_api(it), is_in_file: is_in_file(it.origin) });
         let checks = own.checks()?;
         let checks = checks.iter().map(|row| &row.value).map(|it| DefinedCheck {
             check: CheckState {
@@ -224,5 +224,5 @@ async fn definitions(context: AgentContext<'_>, request: &ApiRequest<'_>) -> Api
         });
         Ok::<_, ChecksError>(Definitions { services: services.collect(), checks: checks.collect() })
     };
-    request.written(context.workers, move || Ok(json!(list()?).to_string().into_bytes())).await
+    request.large_json(context.workers, move || Ok(json!(list()?).to_string().into_bytes())).await
 }

@@ -3,9 +3,9 @@
 use crate::acl::Guard;
 use crate::http::context::ApiRequest;
 use crate::http::read::Query;
-use crate::http::route::{Acl, Handler, Method, Reads, Route, RouteBuilder};
-use crate::http::routes::catalog::lookup::{Lookup, LookupQuery, ResponseWriter, Stop};
-use crate::http::routes::catalog::query::{newest_index, of_everything};
+use crate::http::route::{Acl, Handler, Method, ReadParams, Route, RouteBuilder};
+use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
+use crate::http::routes::catalog::query::{all_topics, newest_index};
 use crate::leader::heard_at;
 use crate::watch::Topic;
 use konsul_api::catalog::{NodeKind, NodeOverview, ServiceOverview, VERSION_META_KEY};
@@ -17,11 +17,11 @@ use std::sync::Arc;
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster(Method::Get, "/v1/cluster/services", "List all services with the health of their instances")
         .acl(Acl::CatalogRead)
-        .reads(Reads::Blocking)
+        .reads(ReadParams::Blocking)
         .handler(Handler::Query(|request| Ok(overview(Overview::Services, request)))),
     RouteBuilder::cluster(Method::Get, "/v1/cluster/nodes", "List all hosts of the catalog with their health")
         .acl(Acl::CatalogRead)
-        .reads(Reads::Blocking)
+        .reads(ReadParams::Blocking)
         .handler(Handler::Query(|request| Ok(overview(Overview::Nodes, request)))),
 ];
 
@@ -37,26 +37,26 @@ fn overview(lookup: Overview, request: &ApiRequest<'_>) -> Arc<dyn Query> {
 
 impl Lookup for Overview {
     fn topics(&self) -> Vec<Topic> {
-        of_everything()
+        all_topics()
     }
 
     fn index(&self, view: &View) -> Result<Index, StateError> {
         newest_index(view)
     }
 
-    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
-        page.expect(view.node_count()? + view.service_count()? + view.check_count()?)?;
+    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+        page.check_row_count(view.node_count()? + view.service_count()? + view.check_count()?)?;
         let summary = view.catalog_summary()?;
         let sees_all = guard.allows(Resource::Operator, b"", Level::Read);
         page.text("[");
         match self {
             Overview::Services => {
                 let mut shown = summary.services.into_iter().filter(|one| sees_all || guard.shows_service(one.name));
-                shown.try_for_each(|service| page.serialized(&of_service(service)))?;
+                shown.try_for_each(|service| page.serialized(&service_overview(service)))?;
             }
             Overview::Nodes => {
                 let mut shown = summary.nodes.iter().filter(|node| sees_all || guard.shows_node(node.name));
-                shown.try_for_each(|node| page.serialized(&of_node(view, node)?))?;
+                shown.try_for_each(|node| page.serialized(&node_overview(view, node)?))?;
             }
         }
         page.text("]");
@@ -64,14 +64,14 @@ impl Lookup for Overview {
     }
 }
 
-fn of_service(service: ServiceSummary<'_>) -> ServiceOverview {
+fn service_overview(service: ServiceSummary<'_>) -> ServiceOverview {
     let [passing, warning, critical] = service.instances;
     let tags = service.tags.into_iter().map(str::to_owned).collect();
     ServiceOverview { name: service.name.to_owned(), passing, warning, critical, tags }
 }
 
 /// Describes a host. The leader gives only members and agents the check `serfHealth`.
-fn of_node(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, StateError> {
+fn node_overview(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, StateError> {
     let health = view.check(node.name, SERF_HEALTH)?.map(|row| row.value);
     let health = health.filter(|check| check.origin == Origin::Cluster);
     let kind = match (view.agent_host(node.name)?, &health) {

@@ -1,21 +1,21 @@
 //! `/v1/cluster/problems`: everything that fails now, in one response. The rules are in [`crate::problems`].
 
 use crate::acl::Guard;
-use crate::backup::Reported;
+use crate::backup::LastReports;
 use crate::cluster::datacenter;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::read::blocking::with_jitter;
-use crate::http::read::query::{self, Query, Question, ReadResult};
-use crate::http::route::{Acl, Handler, Method, Param, Reads, Route, RouteBuilder};
-use crate::http::routes::catalog::query::{newest_index, of_everything};
+use crate::http::read::query::{self, CallerQuery, Query, ReadResult};
+use crate::http::route::{Acl, Handler, Method, Param, ReadParams, Route, RouteBuilder};
+use crate::http::routes::catalog::query::{all_topics, newest_index};
 use crate::http::routes::cluster::describe;
 use crate::http::routes::kv::changes;
 use crate::http::validity::Validity;
 use crate::leader::Report;
-use crate::problems::{Certificates, Facts, PROBLEMS_MAX, answer, reasons};
+use crate::problems::{Certificates, Facts, PROBLEMS_MAX, reasons, visible_problems};
 use crate::raft::Consensus;
 use crate::watch::Topic;
 use konsul_api::cluster::{ClusterStatus, MemberState};
@@ -31,51 +31,51 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
     "List everything that fails now, and describe the condition of the cluster",
 )
 .acl(Acl::CatalogRead)
-.reads(Reads::Blocking)
+.reads(ReadParams::Blocking)
 .params(&[ALL])
 .handler(Handler::Member(|context, request, _| Box::pin(problems(context, request))))];
 
 const ALL: Param = Param::new("all", "List every problem, and not only the first hundred.");
 
 /// Limits the work that scrapes cause, which need no token.
-const COUNT_PAUSE: Duration = Duration::from_secs(3);
+const COUNT_INTERVAL: Duration = Duration::from_secs(3);
 
-struct Found {
+struct VisibleProblems {
     index: Index,
     problems: Problems,
-    is_shortened: bool,
+    is_filtered: bool,
     validity: Validity,
 }
 
 async fn problems(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let permit = context.permit(request.options).await?;
-    let (asker, access) = (request.asker, context.cluster.access.clone());
-    if let Some(seen) = request.options.seen {
-        let question = Question { query: Arc::new(CatalogChange), asker, access: access.clone() };
+    let (caller, access) = (request.caller, context.cluster.access.clone());
+    if let Some(seen) = request.options.seen_index {
+        let question = CallerQuery { query: Arc::new(CatalogChange), caller, access: access.clone() };
         let wait = with_jitter(request.options.wait);
-        Box::pin(context.blocking.answer(question, &permit, seen, wait)).await?;
+        Box::pin(context.blocking.wait_for_change(question, &permit, seen, wait)).await?;
     }
     let problems_max = if request.query.has("all") { usize::MAX } else { PROBLEMS_MAX };
     let facts = facts(context, request.datacenter, problems_max).await;
     let consensus = context.cluster.consensus.clone();
-    let workers = &context.reader.large.workers;
+    let workers = &context.reader.large_responses.workers;
     let read = move || {
         let view = consensus.view(&permit)?;
-        let guard = access.guard(asker, &view)?;
+        let guard = access.guard(caller, &view)?;
         Ok::<_, ApiError>(find(&view, &guard, &facts)?)
     };
-    let found = workers.run(&mut workers.turn(), read).await.ok_or_else(ApiError::stopping)??;
-    let mut response = request.serialized(&found.problems);
-    headers::read_meta(response.headers_mut(), found.index, context.contact());
+    let found = workers.run(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??;
+    let mut response = request.respond_json(&found.problems);
+    headers::add_query_meta(response.headers_mut(), found.index, context.leader_contact());
     if request.client.agent().is_some() {
-        found.validity.put(response.headers_mut());
+        found.validity.write_headers(response.headers_mut());
     }
-    Ok(if found.is_shortened { headers::shortened(response) } else { response })
+    Ok(if found.is_filtered { headers::mark_filtered(response) } else { response })
 }
 
 async fn facts(context: &Context, datacenter: &str, problems_max: usize) -> Facts {
     let member_disks = context.cluster.consensus.member_disks();
-    let datacenters = Box::pin(datacenter::of_members(&context.cluster.consensus, datacenter));
+    let datacenters = Box::pin(datacenter::query_members(&context.cluster.consensus, datacenter));
     let (status, disks, datacenters) =
         tokio::join!(Box::pin(describe(context)), Box::pin(member_disks.reports()), datacenters);
     Facts {
@@ -97,13 +97,13 @@ pub(crate) async fn count_problems(context: &Context) {
     loop {
         metrics.scraped().await;
         match reasons_on_leader(context).await {
-            Ok(found) => metrics.show(&found),
+            Ok(found) => metrics.publish(&found),
             Err(error) => {
                 tracing::debug!(?error, "the problems cannot be counted");
-                metrics.forget();
+                metrics.reset();
             }
         }
-        tokio::time::sleep(COUNT_PAUSE).await;
+        tokio::time::sleep(COUNT_INTERVAL).await;
     }
 }
 
@@ -113,9 +113,9 @@ async fn reasons_on_leader(context: &Context) -> Result<Vec<Reason>, ApiError> {
         return Ok(Vec::new());
     }
     let facts = facts(context, &context.host.datacenter.name(), usize::MAX).await;
-    let workers = &context.reader.large.workers;
+    let workers = &context.reader.large_responses.workers;
     let read = move || consensus.state().view().and_then(|view| reasons(&view, &facts));
-    Ok(workers.run(&mut workers.turn(), read).await.ok_or_else(ApiError::stopping)??)
+    Ok(workers.run(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??)
 }
 
 /// Returns the ids of the silent members that are meant to stay learners, as the leader reports them.
@@ -132,11 +132,11 @@ async fn silent_learners(consensus: &Consensus, status: &ClusterStatus) -> BTree
     ids
 }
 
-fn find(view: &View, guard: &Guard, facts: &Facts) -> Result<Found, StateError> {
-    let mut problems = answer(view, guard, facts, &Reported::of(view)?)?;
+fn find(view: &View, guard: &Guard, facts: &Facts) -> Result<VisibleProblems, StateError> {
+    let mut problems = visible_problems(view, guard, facts, &LastReports::of(view)?)?;
     problems.changes = changes::newest(view, guard)?;
-    let validity = Validity { state: view.applied()?, left: guard.valid_for(facts.now_ms) };
-    Ok(Found { index: newest_index(view)?, problems, is_shortened: guard.has_hidden(), validity })
+    let validity = Validity { state_index: view.applied()?, token_ttl: guard.valid_for(facts.now_ms) };
+    Ok(VisibleProblems { index: newest_index(view)?, problems, is_filtered: guard.has_hidden(), validity })
 }
 
 /// Waits for a change of the catalog, which also contains the health of the members.
@@ -145,10 +145,10 @@ struct CatalogChange;
 
 impl Query for CatalogChange {
     fn topics(&self) -> Vec<Topic> {
-        of_everything()
+        all_topics()
     }
 
-    fn look(&self, view: &View, _: &Guard, seen: u64, _: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
-        ReadResult::of(newest_index(view)?, seen, || Ok(query::Answer::Absent)).map(Some)
+    fn read_inline(&self, view: &View, _: &Guard, seen: u64, _: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+        ReadResult::of(newest_index(view)?, seen, || Ok(query::QueryResponse::Absent)).map(Some)
     }
 }

@@ -1,16 +1,16 @@
 //! `GET /v1/prometheus/targets`: the services in the format of Prometheus' HTTP service discovery. The labels are those of its Consul
 //! discovery, so existing relabelling rules work unchanged.
 
-use crate::acl::{Guard, Sight};
+use crate::acl::{Guard, Visibility};
 use crate::http::context::ApiRequest;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json::string;
 use crate::http::read::Query;
-use crate::http::route::{Acl, DC, Handler, PRETTY, Param, Reads, Route, RouteBuilder};
-use crate::http::routes::catalog::checks::{aggregated, each_checked};
-use crate::http::routes::catalog::choice::{Choice, NODE_META, TAG};
-use crate::http::routes::catalog::lookup::{Lookup, LookupQuery, ResponseWriter, Stop};
-use crate::http::routes::catalog::query::{newest_index, of_service};
+use crate::http::route::{Acl, DC, Handler, PRETTY, Param, ReadParams, Route, RouteBuilder};
+use crate::http::routes::catalog::checks::{aggregated_status, each_with_checks};
+use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
+use crate::http::routes::catalog::query::{newest_index, service_topics};
+use crate::http::routes::catalog::selection::{NODE_META, Selection, TAG};
 use crate::http::routes::health::{PASSING, is_passing};
 use crate::watch::Topic;
 use konsul_state::{Check, CheckStatus, Index, Instance, Level, Resource, Row, StateError, View, WatchKind};
@@ -23,7 +23,7 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::get(
     "List the instances of services for Prometheus' HTTP service discovery (http_sd_configs)",
 )
 .acl(Acl::CatalogRead)
-.reads(Reads::Blocking)
+.reads(ReadParams::Blocking)
 .params(&[SERVICE, TAG, NODE_META, PASSING, DC, PRETTY])
 .handler(Handler::Query(targets))];
 
@@ -32,7 +32,7 @@ const SERVICE: Param = Param::new("service", "Only this service; may be repeated
 fn targets(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let lookup = Targets {
         services: request.query.texts("service").filter(|name| !name.is_empty()).collect(),
-        choice: Choice::of(request),
+        selection: Selection::of(request),
         passing: is_passing(request)?,
         datacenter: request.datacenter.into(),
     };
@@ -43,7 +43,7 @@ fn targets(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Targets {
     services: BTreeSet<String>,
-    choice: Choice,
+    selection: Selection,
     passing: bool,
     datacenter: Box<str>,
 }
@@ -53,7 +53,7 @@ impl Lookup for Targets {
         if self.services.is_empty() {
             return [WatchKind::Services, WatchKind::Checks].map(|table| Topic::prefix(table, b"")).into();
         }
-        self.services.iter().flat_map(|name| of_service(name)).collect()
+        self.services.iter().flat_map(|name| service_topics(name)).collect()
     }
 
     fn index(&self, view: &View) -> Result<Index, StateError> {
@@ -67,14 +67,14 @@ impl Lookup for Targets {
         Ok(index)
     }
 
-    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
+    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         // Prometheus forgets all targets when it gets an empty list, and keeps them after an error.
-        if guard.sight(Resource::Service) == Sight::Nothing {
-            guard.require(Resource::Service, b"", Level::Read).map_err(Stop::Denied)?;
+        if guard.visibility(Resource::Service) == Visibility::Nothing {
+            guard.require(Resource::Service, b"", Level::Read).map_err(LookupError::Denied)?;
         }
         page.text("[");
         if self.services.is_empty() {
-            page.expect(view.service_count()?)?;
+            page.check_row_count(view.service_count()?)?;
             let mut names = BTreeSet::new();
             view.each_service(|_, row| {
                 names.insert(row.value.name.to_ascii_lowercase());
@@ -89,10 +89,10 @@ impl Lookup for Targets {
 }
 
 impl Targets {
-    fn service(&self, name: &str, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
-        each_checked(view, (name, None), page.rows_max(), |instance, checks| {
+    fn service(&self, name: &str, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+        each_with_checks(view, (name, None), page.rows_max(), |instance, checks| {
             let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
-            if self.choice.has(instance) && guard.shows_instance(instance) && (!self.passing || is_passing()) {
+            if self.selection.matches(instance) && guard.shows_instance(instance) && (!self.passing || is_passing()) {
                 page.element(None, None, |out| write_target(out, instance, checks, &self.datacenter))?;
             }
             Ok(ControlFlow::Continue(()))
@@ -117,7 +117,7 @@ fn write_target(out: &mut Vec<u8>, instance: &Instance<'_>, checks: &[Row<Check<
     let labels = [
         ("address", node.address),
         ("dc", datacenter),
-        ("health", aggregated(checks.iter().map(|row| &row.value))),
+        ("health", aggregated_status(checks.iter().map(|row| &row.value))),
         ("node", node.name),
         ("service", service.name),
         ("service_address", service.address),

@@ -2,17 +2,17 @@
 
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::body::Body;
-use crate::http::route::{DC, Handler, PRETTY, Route, RouteBuilder, done};
+use crate::http::route::{DC, Handler, PRETTY, Route, RouteBuilder, ready_future};
 use crate::raft;
 use hyper::Response;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/v1/status/leader", "Read the peer address of the leader")
         .params(&[DC, PRETTY])
-        .handler(Handler::Member(|context, request, _| done(Ok(leader(context, request))))),
+        .handler(Handler::Member(|context, request, _| ready_future(Ok(leader(context, request))))),
     RouteBuilder::get("/v1/status/peers", "List the peer addresses of the voters")
         .params(&[DC, PRETTY])
-        .handler(Handler::Member(|context, request, _| done(Ok(peers(context, request))))),
+        .handler(Handler::Member(|context, request, _| ready_future(Ok(peers(context, request))))),
 ];
 
 /// Returns the leader's peer address as `"ip:port"`, or `""`.
@@ -20,12 +20,12 @@ fn leader(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
     let consensus = &context.cluster.consensus;
     // Agents choose their server by this response.
     let leader = consensus.leader().filter(|_| request.client.agent().is_none() || !raft::is_outpaced(consensus));
-    request.serialized(&leader.map(|peer| peer.info.address().to_owned()).unwrap_or_default())
+    request.respond_json(&leader.map(|peer| peer.info.address().to_owned()).unwrap_or_default())
 }
 
 /// Returns the peer addresses of the voters, also while no leader is known, as Consul does.
 fn peers(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
     let status = context.cluster.consensus.status();
     let voters = status.members.iter().filter(|member| member.voter);
-    request.serialized(&voters.map(|member| member.peer.info.address()).collect::<Vec<_>>())
+    request.respond_json(&voters.map(|member| member.peer.info.address()).collect::<Vec<_>>())
 }

@@ -1,6 +1,6 @@
 //! Creates the admin socket if the service manager has not: a socket in the file system, for root and one group.
 
-use crate::checks::may_be_of_check;
+use crate::checks::may_descend_from_check;
 use crate::http::protocol::client::{Client, Process};
 use nix::unistd::Group;
 use std::fs::{self, Permissions};
@@ -37,7 +37,7 @@ pub fn bind(path: &Path) -> Result<UnixListener, AdminSocketError> {
         Ok(found) if !found.file_type().is_socket() => {
             return Err(AdminSocketError::NoSocket { path: path.to_owned() });
         }
-        Ok(_) if with_short(path, |path| UnixStream::connect(path)).is_ok() => {
+        Ok(_) if with_short_path(path, |path| UnixStream::connect(path)).is_ok() => {
             return Err(AdminSocketError::InUse { path: path.to_owned() });
         }
         Ok(_) => {}
@@ -49,7 +49,7 @@ pub fn bind(path: &Path) -> Result<UnixListener, AdminSocketError> {
     beside.push(format!(".{}", std::process::id()));
     let beside = PathBuf::from(beside);
     drop(fs::remove_file(&beside));
-    let listener = with_short(&beside, |path| UnixListener::bind(path)).map_err(failed("listen on"))?;
+    let listener = with_short_path(&beside, |path| UnixListener::bind(path)).map_err(failed("listen on"))?;
     let placed = restrict(&beside).and_then(|()| fs::rename(&beside, path));
     if let Err(source) = placed {
         drop(fs::remove_file(&beside));
@@ -62,7 +62,7 @@ pub fn bind(path: &Path) -> Result<UnixListener, AdminSocketError> {
 /// Returns the client for a process that has connected. The program of a check has the user of this node, and so access to the socket, but it
 /// is not an administrator. It is served like a client of the HTTP port, because `konsulctl` prefers this socket.
 pub(super) fn client(process: Process) -> Client {
-    if may_be_of_check(process.uid, process.pid) {
+    if may_descend_from_check(process.uid, process.pid) {
         Client::Remote((Ipv4Addr::LOCALHOST, 0).into())
     } else {
         Client::Local(process)
@@ -70,7 +70,7 @@ pub(super) fn client(process: Process) -> Client {
 }
 
 /// Calls `with` with a path to the same file that fits into the address of a socket, which has space for 107 bytes.
-fn with_short<T>(path: &Path, with: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+fn with_short_path<T>(path: &Path, with: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     match (path.parent(), path.file_name()) {
         (Some(dir), Some(name)) if path.as_os_str().len() > 107 => {
             let dir = fs::File::open(dir)?;
@@ -112,7 +112,7 @@ mod tests {
         let path = dir.path().join("d".repeat(120)).join("admin.sock");
         fs::create_dir(path.parent().unwrap()).unwrap();
         let _listener = bind(&path).unwrap();
-        with_short(&path, |path| UnixStream::connect(path)).unwrap();
+        with_short_path(&path, |path| UnixStream::connect(path)).unwrap();
         assert!(matches!(bind(&path), Err(AdminSocketError::InUse { .. })));
     }
 

@@ -36,9 +36,9 @@ const CONNECTIONS_MAX: usize = 16_384;
 /// The most HTTP/2 connections of one host. It uses one, but former ones may still complete their requests.
 const HTTP2_PER_HOST_MAX: usize = 16;
 /// How long a host that the cluster does not know may take for its request, which is refused.
-const REFUSAL_MAX: Duration = Duration::from_secs(2);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between the removal of a host and the end of its connections. The response to the request that removed it is sent before.
-const REMOVED_MAX: Duration = Duration::from_millis(500);
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: Arc<Server>, connections: TaskTracker) {
     // Counted by the key of their host.
@@ -48,7 +48,7 @@ pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: 
         let is_reserved = crate::open_files::is_reserved(connection.stream.get_ref().0);
         let places = if is_http2(&connection.stream) { &http2_places } else { &places };
         let Some(place) = places.try_acquire(connection.spki).filter(|_| !is_reserved) else {
-            server.refused().connections.inc();
+            server.refusal_metrics().connections.inc();
             tracing::debug!(host = connection.name, "too many connections from agents");
             continue;
         };
@@ -67,16 +67,16 @@ fn is_http2(stream: &TlsStream<TcpStream>) -> bool {
 /// Serves one connection until it ends or its host is removed.
 async fn serve(server: Arc<Server>, connection: AgentConnection, tasks: TaskTracker) {
     let AgentConnection { mut stream, address, name, spki } = connection;
-    if let Err(error) = adopt(&mut stream) {
+    if let Err(error) = move_to_runtime(&mut stream) {
         return tracing::warn!(host = name, %error, "the connection of a host cannot be served");
     }
     let Backend::Node { waiting, context } = &server.backend else { return };
     // After a restart, this node is a member again shortly.
     let Some(context) = waiting.member(context).await else { return };
-    let host = match find(context, &name, &spki).await {
+    let host = match find_host(context, &name, &spki).await {
         Ok(Some(host)) => host,
         Ok(None) if is_http2(&stream) => {
-            return drop(timeout(REFUSAL_MAX, Box::pin(agent_streams::serve(&server, stream, None, &tasks))).await);
+            return drop(timeout(REFUSAL_TIMEOUT, Box::pin(agent_streams::serve(&server, stream, None, &tasks))).await);
         }
         Ok(None) => return refuse(&server, stream).await,
         // The host uses another server.
@@ -91,12 +91,12 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, tasks: TaskTrac
     };
     tokio::select! {
         () = serving => {}
-        () = removed(context, &host, &spki) => tracing::debug!(%host, "the host was removed, so its connection ends"),
+        () = until_removed(context, &host, &spki) => tracing::debug!(%host, "the host was removed, so its connection ends"),
     }
 }
 
 /// Moves the socket to this runtime. Otherwise, each request would first wake the thread of consensus, which accepted the connection.
-fn adopt(stream: &mut TlsStream<TcpStream>) -> io::Result<()> {
+fn move_to_runtime(stream: &mut TlsStream<TcpStream>) -> io::Result<()> {
     let (socket, _) = stream.get_mut();
     let same = socket.as_fd().try_clone_to_owned()?;
     *socket = TcpStream::from_std(same.into())?;
@@ -104,35 +104,35 @@ fn adopt(stream: &mut TlsStream<TcpStream>) -> io::Result<()> {
 }
 
 /// Returns the name of the host with this key, as the cluster spells it. Returns `None` if the cluster does not know the host.
-async fn find(context: &Context, name: &str, spki: &[u8; 32]) -> Result<Option<Arc<str>>, ReadError> {
+async fn find_host(context: &Context, name: &str, spki: &[u8; 32]) -> Result<Option<Arc<str>>, ReadError> {
     let consensus = &context.cluster.consensus;
     // This node may not know yet that the host has joined.
     for consistency in [Consistency::Stale, Consistency::Leader] {
         let permit = consensus.permit(consistency).await?;
-        if let Some(host) = known(&consensus.view(&permit)?, name, spki)? {
+        if let Some(host) = host_in_view(&consensus.view(&permit)?, name, spki)? {
             return Ok(Some(host));
         }
     }
     Ok(None)
 }
 
-fn known(view: &View, name: &str, spki: &[u8; 32]) -> Result<Option<Arc<str>>, ReadError> {
+fn host_in_view(view: &View, name: &str, spki: &[u8; 32]) -> Result<Option<Arc<str>>, ReadError> {
     let host = view.agent_host(name).map_err(|source| ReadError::State { source })?;
     Ok(host.filter(|host| host.value.spki == *spki).map(|host| host.value.name.into()))
 }
 
 /// Returns shortly after the host was removed.
-async fn removed(context: &Context, host: &str, spki: &[u8; 32]) {
+async fn until_removed(context: &Context, host: &str, spki: &[u8; 32]) {
     let consensus = &context.cluster.consensus;
     let mut changes = subscribe(consensus.watches(), host);
     let is_known = || {
         let view = consensus.state().view().map_err(|source| ReadError::State { source })?;
-        known(&view, host, spki)
+        host_in_view(&view, host, spki)
     };
     while is_known().is_ok_and(|host| host.is_some()) {
         changes.next().await;
     }
-    sleep(REMOVED_MAX).await;
+    sleep(REMOVAL_GRACE_PERIOD).await;
 }
 
 /// Answers the next request with an error, and closes the connection.
@@ -143,7 +143,7 @@ async fn refuse(server: &Server, stream: TlsStream<TcpStream>) {
         Ok::<_, Infallible>(response)
     });
     let refusing = server.http1.serve_connection(TokioIo::new(stream), service);
-    if timeout(REFUSAL_MAX, refusing).await.is_err() {
+    if timeout(REFUSAL_TIMEOUT, refusing).await.is_err() {
         tracing::debug!("a host that the cluster does not know sent no request");
     }
 }

@@ -38,20 +38,21 @@ pub(super) async fn serve(
     let streams = TaskTracker::new();
     let (shared, writes) = (Arc::clone(server), writes.clone());
     // On the heap, because the library holds several copies of a future's space.
-    let service = service_fn(move |request| Box::pin(answer(shared.clone(), client.clone(), writes.clone(), request)));
-    let connection = http2::Builder::new(ConnectionTasks { tracker: streams.clone(), stop: server.cut.child_token() })
-        .max_concurrent_streams(STREAMS_MAX)
-        // An agent abandons all its blocking queries at once when their program ends.
-        .max_pending_accept_reset_streams(usize::try_from(STREAMS_MAX).ok())
-        .max_local_error_reset_streams(None)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_header_list_size(HEADER_LIST_BYTES_MAX)
-        .auto_date_header(false)
-        .timer(TokioTimer::new())
-        .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_INTERVAL)
-        .serve_connection(TokioIo::new(stream), service);
+    let service = service_fn(move |request| Box::pin(handle(shared.clone(), client.clone(), writes.clone(), request)));
+    let connection =
+        http2::Builder::new(ConnectionTasks { tracker: streams.clone(), stop: server.force_close.child_token() })
+            .max_concurrent_streams(STREAMS_MAX)
+            // An agent abandons all its blocking queries at once when their program ends.
+            .max_pending_accept_reset_streams(usize::try_from(STREAMS_MAX).ok())
+            .max_local_error_reset_streams(None)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_header_list_size(HEADER_LIST_BYTES_MAX)
+            .auto_date_header(false)
+            .timer(TokioTimer::new())
+            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_INTERVAL)
+            .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
     tokio::select! {
         ended = connection.as_mut() => return tracing::debug!(?ended, "the connection of an agent has ended"),
@@ -72,11 +73,11 @@ pub(super) async fn serve(
     tokio::select! {
         _ended = connection => {}
         () = idle => {}
-        () = server.cut.cancelled() => {}
+        () = server.force_close.cancelled() => {}
     }
 }
 
-async fn answer(
+async fn handle(
     server: Arc<Server>,
     client: Option<Client>,
     writes: TaskTracker,
@@ -84,12 +85,12 @@ async fn answer(
 ) -> io::Result<Response<Body>> {
     let Some(client) = client else { return Ok(ApiError::UnknownHost.respond(false)) };
     if request.method() == Method::GET {
-        return Ok(pipeline::answer(server.node(), &server.metrics, &client, request, None).await);
+        return Ok(pipeline::handle(server.node(), &server.metrics, &client, request, None).await);
     }
     // The library drops this future when the agent resets the stream, but a write is completed without its client.
     let write = writes.spawn(async move {
-        let response = pin!(pipeline::answer(server.node(), &server.metrics, &client, request, None));
-        server.cut.run_until_cancelled(response).await
+        let response = pin!(pipeline::handle(server.node(), &server.metrics, &client, request, None));
+        server.force_close.run_until_cancelled(response).await
     });
     write.await?.ok_or_else(|| io::Error::other("the node is stopping"))
 }

@@ -13,7 +13,7 @@
 //! not depend on keys, consistency or rate limits.
 
 use super::wire::{SendTimeout, Wire};
-use super::{Requests, Server, half_close};
+use super::{AllowedRequests, Server, half_close};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::Client;
 use crate::http::server::admission::Activity;
@@ -34,7 +34,7 @@ use tokio::sync::mpsc::Receiver;
 /// The most headers of one request. Requests with more go to the library.
 const HEADERS_MAX: usize = 32;
 /// While a request is being answered, up to this much of the following requests is read. The rest stays in the kernel.
-const AHEAD_BYTES_MAX: usize = 8 * 1024;
+const READ_AHEAD_BYTES_MAX: usize = 8 * 1024;
 /// A body up to this size is copied behind its head, so that both are sent in one piece.
 const COPY_BYTES_MAX: usize = 16 * 1024;
 /// The largest body of a request. It does not count in the memory for request bodies.
@@ -42,29 +42,29 @@ const BODY_BYTES_MAX: usize = 4 * 1024;
 /// An agent sends this while its request waits, to show that it is alive. HTTP allows an empty line between two requests.
 const EMPTY_LINE: &[u8] = b"\r\n";
 /// The response to it: the request still waits.
-const STILL_WAITS: &[u8] = b"HTTP/1.1 102 Processing\r\n\r\n";
+const PROCESSING_RESPONSE: &[u8] = b"HTTP/1.1 102 Processing\r\n\r\n";
 /// The usual size of a response's head.
 const HEAD_BYTES: usize = 320;
 
-impl Requests {
+impl AllowedRequests {
     /// Returns whether requests for this path are served here. Of all requests, these are reads that may wait for a change, and small writes.
-    fn takes(self, path: &str) -> bool {
+    fn allows(self, path: &str) -> bool {
         match self {
-            Requests::All => router::may_wait(path),
-            Requests::Probes => is_probe(path),
+            AllowedRequests::All => router::may_wait(path),
+            AllowedRequests::Probes => is_probe(path),
         }
     }
 }
 
 /// A request with one of these headers is not plain.
-const NOT_PLAIN: [&str; 6] = ["transfer-encoding", "expect", "upgrade", "te", "trailer", "proxy-connection"];
+const UNSUPPORTED_HEADERS: [&str; 6] = ["transfer-encoding", "expect", "upgrade", "te", "trailer", "proxy-connection"];
 
 /// The next step for a connection after it was served here.
 pub(super) enum Next<W> {
     /// The connection has ended.
-    Over,
+    Closed,
     /// The connection is served elsewhere, beginning with these bytes, which were already read.
-    Elsewhere(W, Bytes),
+    HandOff(W, Bytes),
 }
 
 /// Serves a connection as long as it only sends requests that are supported here. `before` has the bytes that were already read.
@@ -74,22 +74,22 @@ pub(super) async fn serve<W: Wire>(
     before: Bytes,
     client: &Client,
     activity: &Activity,
-    served: Requests,
+    served: AllowedRequests,
 ) -> Next<W> {
     let mut unread = BytesMut::from(before);
     loop {
         if unread.is_empty() {
-            activity.rest();
+            activity.mark_idle();
             tokio::select! {
-                ready = stream.readable() => if ready.is_err() { return Next::Over },
+                ready = stream.readable() => if ready.is_err() { return Next::Closed },
                 // The library handles the shutdown of connections.
-                () = server.stop.cancelled() => return Next::Elsewhere(stream, Bytes::new()),
+                () = server.stop.cancelled() => return Next::HandOff(stream, Bytes::new()),
             }
-            match stream.take_in(&mut unread) {
-                Ok(0) => return Next::Over,
+            match stream.read_available(&mut unread) {
+                Ok(0) => return Next::Closed,
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
-                Err(_) => return Next::Over,
+                Err(_) => return Next::Closed,
             }
         }
         while unread.starts_with(EMPTY_LINE) {
@@ -100,7 +100,7 @@ pub(super) async fn serve<W: Wire>(
             continue;
         }
         let Some((parts, head_bytes, body_bytes)) = plain_request(&unread, served) else {
-            return Next::Elsewhere(stream, unread.freeze());
+            return Next::HandOff(stream, unread.freeze());
         };
         unread.advance(head_bytes);
         let body = unread.split_to(body_bytes).freeze();
@@ -109,54 +109,54 @@ pub(super) async fn serve<W: Wire>(
             unread = BytesMut::new();
         }
         if !activity.begin() {
-            return Next::Over;
+            return Next::Closed;
         }
-        let answered = answered(server, &mut stream, client, (&parts, body), &mut unread).await;
-        let Some(response) = answered else { return Next::Over };
+        let answered = await_response(server, &mut stream, client, (&parts, body), &mut unread).await;
+        let Some(response) = answered else { return Next::Closed };
         drop(parts);
         let last = server.stop.is_cancelled();
         if let Err(error) = send(server, &mut stream, response, last).await {
             tracing::debug!(%client, %error, "connection ended");
-            return Next::Over;
+            return Next::Closed;
         }
-        activity.answered();
+        activity.mark_responded();
         if last {
-            return Next::Over;
+            return Next::Closed;
         }
     }
 }
 
 /// Returns the response, or `None` if the client has disconnected or the connection is cut.
-async fn answered(
+async fn await_response(
     server: &Server,
     stream: &mut impl Wire,
     client: &Client,
     (parts, body): (&Parts, Bytes),
     unread: &mut BytesMut,
 ) -> Option<Response<Body>> {
-    let answer = pipeline::answer_whole(server.node(), &server.metrics, client, parts, body);
-    tokio::pin!(answer);
+    let reply = pipeline::handle_buffered(server.node(), &server.metrics, client, parts, body);
+    tokio::pin!(reply);
     let (mut is_open, is_write) = (true, parts.method == Method::PUT);
     loop {
         tokio::select! {
             // The response is polled first, because most are ready at once.
             biased;
-            response = &mut answer => return Some(response),
-            ready = stream.readable(), if is_open && unread.len() < AHEAD_BYTES_MAX => {
-                let came = ready.and_then(|()| stream.take_in(unread));
+            response = &mut reply => return Some(response),
+            ready = stream.readable(), if is_open && unread.len() < READ_AHEAD_BYTES_MAX => {
+                let came = ready.and_then(|()| stream.read_available(unread));
                 match came {
-                    Ok(0) if !is_write && half_close::may_wait(&parts.uri) => return Some(Box::pin(half_close::last(answer)).await),
+                    Ok(0) if !is_write && half_close::may_wait(&parts.uri) => return Some(Box::pin(half_close::respond_after_close(reply)).await),
                     Ok(0) => is_open = false,
                     Ok(_) => {
                         let Some(host) = client.agent().filter(|_| unread == EMPTY_LINE) else { continue };
                         *unread = BytesMut::new();
                         host.is_alive.store(true, Ordering::Relaxed);
                         // The response may be due now, for example because this server has no leader.
-                        if let Poll::Ready(response) = poll_fn(|cx| Poll::Ready(answer.as_mut().poll(cx))).await {
+                        if let Poll::Ready(response) = poll_fn(|cx| Poll::Ready(reply.as_mut().poll(cx))).await {
                             return Some(response);
                         }
-                        let mut patience = SendTimeout::new(server.host().limits.now().transfer_timeout);
-                        stream.write_all(STILL_WAITS, &mut patience).await.ok()?;
+                        let mut timeout = SendTimeout::new(server.host().limits.current().transfer_timeout);
+                        stream.write_all(PROCESSING_RESPONSE, &mut timeout).await.ok()?;
                     }
                     Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                     // A write is completed without its client.
@@ -164,13 +164,13 @@ async fn answered(
                     Err(_) => return None,
                 }
             }
-            () = server.cut.cancelled() => return None,
+            () = server.force_close.cancelled() => return None,
         }
     }
 }
 
 /// Parses the first request if it is supported here. Also returns the lengths of its head and body.
-fn plain_request(bytes: &[u8], served: Requests) -> Option<(Parts, usize, usize)> {
+fn plain_request(bytes: &[u8], served: AllowedRequests) -> Option<(Parts, usize, usize)> {
     let mut found = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut found);
     let head_bytes = match request.parse(bytes) {
@@ -178,10 +178,10 @@ fn plain_request(bytes: &[u8], served: Requests) -> Option<(Parts, usize, usize)
         // The library handles incomplete and invalid requests, with its usual responses.
         Ok(httparse::Status::Partial) | Err(_) => return None,
     };
-    let path = request.path.filter(|path| served.takes(path))?;
+    let path = request.path.filter(|path| served.allows(path))?;
     let method = match request.method {
         Some("GET") => Method::GET,
-        Some("PUT") if served == Requests::All => Method::PUT,
+        Some("PUT") if served == AllowedRequests::All => Method::PUT,
         Some(_) | None => return None,
     };
     if request.version != Some(1) {
@@ -190,7 +190,7 @@ fn plain_request(bytes: &[u8], served: Requests) -> Option<(Parts, usize, usize)
     let (mut headers, mut body_bytes) = (HeaderMap::with_capacity(request.headers.len()), None);
     for header in request.headers.iter() {
         let asks_to_stay = || header.value.eq_ignore_ascii_case(b"keep-alive");
-        let is_plain = !NOT_PLAIN.iter().any(|name| header.name.eq_ignore_ascii_case(name));
+        let is_plain = !UNSUPPORTED_HEADERS.iter().any(|name| header.name.eq_ignore_ascii_case(name));
         if !is_plain || (header.name.eq_ignore_ascii_case("connection") && !asks_to_stay()) {
             return None;
         }
@@ -223,7 +223,7 @@ fn body_length(text: &[u8]) -> Option<usize> {
 async fn send(server: &Server, stream: &mut impl Wire, response: Response<Body>, last: bool) -> io::Result<()> {
     let (head, body) = response.into_parts();
     let (length, room) = match &body {
-        Body::Whole(body) | Body::New(body) => {
+        Body::Full(body) | Body::Unaccounted(body) => {
             (Some(body.len()), HEAD_BYTES + if body.len() <= COPY_BYTES_MAX { body.len() } else { 0 })
         }
         Body::Stream(_) => (None, HEAD_BYTES),
@@ -244,24 +244,24 @@ async fn send(server: &Server, stream: &mut impl Wire, response: Response<Body>,
         None => out.extend_from_slice(b"Transfer-Encoding: chunked\r\n"),
     }
     write!(out, "Date: {}\r\n\r\n", httpdate::HttpDate::from(SystemTime::now()))?;
-    let mut patience = SendTimeout::new(server.host().limits.now().transfer_timeout);
+    let mut timeout = SendTimeout::new(server.host().limits.current().transfer_timeout);
     let sent = match body {
-        Body::Whole(body) | Body::New(body) if body.len() <= COPY_BYTES_MAX => {
+        Body::Full(body) | Body::Unaccounted(body) if body.len() <= COPY_BYTES_MAX => {
             out.extend_from_slice(&body);
-            stream.write_all(&out, &mut patience).await
+            stream.write_all(&out, &mut timeout).await
         }
-        Body::Whole(body) | Body::New(body) => {
-            stream.write_all(&out, &mut patience).await?;
+        Body::Full(body) | Body::Unaccounted(body) => {
+            stream.write_all(&out, &mut timeout).await?;
             drop(out);
-            stream.write_all(&body, &mut patience).await
+            stream.write_all(&body, &mut timeout).await
         }
         // On the heap, because few responses are so large.
-        Body::Stream(pieces) => Box::pin(send_pieces(server, stream, out, pieces, &mut patience)).await,
+        Body::Stream(pieces) => Box::pin(send_pieces(server, stream, out, pieces, &mut timeout)).await,
     };
     if let Err(error) = &sent
         && error.kind() == ErrorKind::TimedOut
     {
-        server.refused().slow_reader.inc();
+        server.refusal_metrics().slow_reader.inc();
     }
     sent
 }
@@ -272,7 +272,7 @@ async fn send_pieces(
     stream: &mut impl Wire,
     mut out: Vec<u8>,
     mut pieces: Receiver<io::Result<Bytes>>,
-    patience: &mut SendTimeout,
+    timeout: &mut SendTimeout,
 ) -> io::Result<()> {
     let sending = async {
         while let Some(piece) = pieces.recv().await {
@@ -282,17 +282,17 @@ async fn send_pieces(
                 continue;
             }
             write!(out, "{:x}\r\n", piece.len())?;
-            stream.write_all(&out, patience).await?;
-            stream.write_all(&piece, patience).await?;
+            stream.write_all(&out, timeout).await?;
+            stream.write_all(&piece, timeout).await?;
             out.clear();
             out.extend_from_slice(b"\r\n");
         }
         out.extend_from_slice(b"0\r\n\r\n");
-        stream.write_all(&out, patience).await
+        stream.write_all(&out, timeout).await
     };
     tokio::select! {
         sent = sending => sent,
-        () = server.cut.cancelled() => Err(io::Error::other("the node is stopping")),
+        () = server.force_close.cancelled() => Err(io::Error::other("the node is stopping")),
     }
 }
 
@@ -309,20 +309,20 @@ fn title_case(out: &mut Vec<u8>, name: &str) {
 mod tests {
     use super::*;
 
-    fn taken(request: &str) -> Option<(String, usize)> {
-        let found = plain_request(request.as_bytes(), Requests::All);
+    fn parse_direct(request: &str) -> Option<(String, usize)> {
+        let found = plain_request(request.as_bytes(), AllowedRequests::All);
         found.map(|(parts, head, body)| (format!("{} {}", parts.method, parts.uri), head + body))
     }
 
     #[test]
-    fn only_a_plain_request_for_keys_is_taken() {
+    fn only_plain_key_requests_take_the_direct_path() {
         let read = "GET /v1/kv/a?index=7 HTTP/1.1\r\nHost: x\r\nConnection: Keep-Alive\r\n\r\n";
-        assert_eq!(taken(read), Some(("GET /v1/kv/a?index=7".to_owned(), read.len())));
+        assert_eq!(parse_direct(read), Some(("GET /v1/kv/a?index=7".to_owned(), read.len())));
         let ahead = format!("{read}GET /v1/kv/b HTTP/1.1\r\n\r\n");
-        assert_eq!(taken(&ahead), Some(("GET /v1/kv/a?index=7".to_owned(), read.len())), "one at a time");
+        assert_eq!(parse_direct(&ahead), Some(("GET /v1/kv/a?index=7".to_owned(), read.len())), "one at a time");
         let write = "PUT /v1/kv/a?cas=7 HTTP/1.1\r\nContent-Length: 3\r\n\r\nabc";
-        assert_eq!(taken(write), Some(("PUT /v1/kv/a?cas=7".to_owned(), write.len())));
-        assert_eq!(taken(&format!("{write}GET /")), Some(("PUT /v1/kv/a?cas=7".to_owned(), write.len())));
+        assert_eq!(parse_direct(write), Some(("PUT /v1/kv/a?cas=7".to_owned(), write.len())));
+        assert_eq!(parse_direct(&format!("{write}GET /")), Some(("PUT /v1/kv/a?cas=7".to_owned(), write.len())));
         let others = [
             "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 3\r\n\r\nab",
             "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: +3\r\n\r\nabc",
@@ -345,10 +345,10 @@ mod tests {
             "\u{16}\u{3}\u{1}",
         ];
         for other in others {
-            assert_eq!(taken(other), None, "{other:?}");
+            assert_eq!(parse_direct(other), None, "{other:?}");
         }
         let many: String = (0..=HEADERS_MAX).map(|n| format!("x-{n}: y\r\n")).collect();
-        assert_eq!(taken(&format!("GET /v1/kv/a HTTP/1.1\r\n{many}\r\n")), None);
+        assert_eq!(parse_direct(&format!("GET /v1/kv/a HTTP/1.1\r\n{many}\r\n")), None);
     }
 
     #[test]
@@ -362,7 +362,7 @@ mod tests {
         ];
         for (path, expected) in table {
             let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n");
-            assert_eq!(plain_request(request.as_bytes(), Requests::Probes).is_some(), expected, "{path}");
+            assert_eq!(plain_request(request.as_bytes(), AllowedRequests::Probes).is_some(), expected, "{path}");
         }
     }
 

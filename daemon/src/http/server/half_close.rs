@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 /// How long a query that may wait for a change is continued. This is enough for a response that does not have to wait.
-const CONTINUED_MAX: Duration = Duration::from_millis(500);
+const HALF_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns whether the request may wait for minutes.
 pub(crate) fn may_wait(uri: &Uri) -> bool {
@@ -19,22 +19,22 @@ pub(crate) fn may_wait(uri: &Uri) -> bool {
 }
 
 /// Returns the response of a query that may wait. `closed` completes when the client closes its side; then the query gets little more time.
-pub(crate) async fn while_there(
-    answer: impl Future<Output = Response<Body>>,
+pub(crate) async fn while_connected(
+    reply: impl Future<Output = Response<Body>>,
     closed: impl Future<Output = ()>,
 ) -> Response<Body> {
-    let mut answer = pin!(answer);
+    let mut reply = pin!(reply);
     tokio::select! {
         // The response is polled first, because most are ready at once.
         biased;
-        response = &mut answer => response,
-        () = closed => last(answer).await,
+        response = &mut reply => response,
+        () = closed => respond_after_close(reply).await,
     }
 }
 
 /// Returns the response of a query that may wait, after its client has closed its side.
-pub(crate) async fn last(answer: impl Future<Output = Response<Body>>) -> Response<Body> {
-    tokio::time::timeout(CONTINUED_MAX, answer).await.unwrap_or_else(|_| {
+pub(crate) async fn respond_after_close(response: impl Future<Output = Response<Body>>) -> Response<Body> {
+    tokio::time::timeout(HALF_CLOSE_TIMEOUT, response).await.unwrap_or_else(|_| {
         let text = "the client closed its side of the connection during a blocking query; keep it open, or send the \
                     request without `index`";
         ApiError::bad_request(text).respond(false)
@@ -47,7 +47,7 @@ mod tests {
     use crate::http::protocol::headers;
     use std::future::{pending, ready};
 
-    fn done() -> Response<Body> {
+    fn ok_response() -> Response<Body> {
         headers::response(hyper::StatusCode::OK, Body::EMPTY)
     }
 
@@ -60,12 +60,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_that_has_closed_its_side_is_answered_but_waits_no_longer() {
-        assert_eq!(while_there(ready(done()), ready(())).await.status(), 200);
+        assert_eq!(while_connected(ready(ok_response()), ready(())).await.status(), 200);
         let soon = async {
             tokio::task::yield_now().await;
-            done()
+            ok_response()
         };
-        assert_eq!(while_there(soon, ready(())).await.status(), 200);
-        assert_eq!(while_there(pending(), ready(())).await.status(), 400);
+        assert_eq!(while_connected(soon, ready(())).await.status(), 200);
+        assert_eq!(while_connected(pending(), ready(())).await.status(), 400);
     }
 }

@@ -22,11 +22,11 @@ use crate::http::limits::LiveLimits;
 use crate::http::pipeline::{self, RouteMetrics};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::{Client, PortKind};
-use crate::http::protocol::upload::{self, BodyRest};
+use crate::http::protocol::upload::{self, UnreadBody};
 use crate::metrics::Refused;
 use crate::peer::AgentConnection;
 use crate::tls::ClientTls;
-use admission::{Admission, ConnectionSlot, Full};
+use admission::{Admission, ConnectionSlot, LimitReached};
 use bytes::Bytes;
 use direct::Next;
 use hyper::body::{Body as _, Incoming};
@@ -43,7 +43,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use timeouts::{HeadClock, SendClock, Timed};
+use timeouts::{HeadClock, SendClock, TimedStream};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::runtime::Handle;
@@ -55,10 +55,10 @@ use tokio_util::task::TaskTracker;
 /// The largest head of a request.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long the head of a request may take while the node stops.
-const DRAIN_HEAD_MAX: Duration = Duration::from_millis(500);
+const DRAIN_HEAD_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause before the next attempt to accept a connection after accepting has failed, for example because the process has no file
 /// descriptor left.
-const ACCEPT_RETRY: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The most connections to the admin socket. They are counted separately, so that clients on the network cannot lock out administrators.
 const ADMIN_CONNECTIONS_MAX: usize = 256;
 
@@ -111,7 +111,7 @@ struct Server {
     metrics: RouteMetrics,
     http1: http1::Builder,
     /// Cancelled when the grace period for connections has ended.
-    cut: CancellationToken,
+    force_close: CancellationToken,
     /// The threads that serve requests.
     runtime: Handle,
 }
@@ -129,7 +129,7 @@ pub async fn serve(
     let background = Box::pin(shutdown.run_until_cancelled(async {
         if let Backend::Node { context, .. } = &server.backend {
             let context = context.wait().await;
-            tokio::join!(pipeline::count_problems(context), pipeline::make_pending(context));
+            tokio::join!(pipeline::count_problems(context), pipeline::replay_pending(context));
         }
     }));
     tokio::join!(run(listeners, server.clone(), member, shutdown.clone()), background);
@@ -142,7 +142,7 @@ pub async fn serve_agent(listeners: Listeners, parts: AgentParts, shutdown: Canc
     let server = Server::new(Backend::Agent(AgentNode::new(parts, shutdown.clone())), &shutdown);
     let changes = async {
         if let Backend::Agent(agent) = &server.backend {
-            shutdown.run_until_cancelled(pipeline::make_pending(agent)).await;
+            shutdown.run_until_cancelled(pipeline::replay_pending(agent)).await;
         }
     };
     tokio::join!(run(listeners, server.clone(), member, shutdown.clone()), changes);
@@ -157,7 +157,7 @@ async fn run(
     let (connections, work) = (TaskTracker::new(), TaskTracker::new());
     let host = server.host();
     let grace = host.config.shutdown_grace;
-    let admission = Admission::new(host.limits.clone(), host.refused().idle.clone());
+    let admission = Admission::new(host.limits.clone(), host.refusal_metrics().idle.clone());
     let probes = ProbeThread::start().expect("a process that starts may have one thread more");
     // These tasks only accept connections. The connections outlive them and are drained below.
     for listener in listeners.tcp {
@@ -183,7 +183,7 @@ async fn run(
         () = shutdown.cancelled() => {}
         // If the sender was dropped, the node is stopping and never became a member.
         Ok(Joined { agent, cluster, serving }) = member => {
-            server.begin(agent, cluster, work.clone());
+            server.become_member(agent, cluster, work.clone());
             // The receiver is gone if the node is stopping.
             let _ = serving.send(());
         }
@@ -195,7 +195,7 @@ async fn run(
             connections = connections.len(),
             "requests did not end within the grace period and were interrupted"
         );
-        server.cut.cancel();
+        server.force_close.cancel();
         connections.wait().await;
     }
     drop(probes);
@@ -213,7 +213,7 @@ impl Server {
             stop: shutdown.clone(),
             metrics,
             http1: http1_settings(),
-            cut: CancellationToken::new(),
+            force_close: CancellationToken::new(),
             runtime: Handle::current(),
         })
     }
@@ -227,10 +227,10 @@ impl Server {
     }
 
     /// Answers every route from now on.
-    fn begin(&self, agent: HostChecks, cluster: Cluster, work: TaskTracker) {
+    fn become_member(&self, agent: HostChecks, cluster: Cluster, work: TaskTracker) {
         let Backend::Node { waiting, context } = &self.backend else { return };
         let host = waiting.host.clone();
-        host.metrics.belong_to(cluster.consensus.identity().cluster_id);
+        host.metrics.set_cluster_id(cluster.consensus.identity().cluster_id);
         if let Err(error) = std::fs::create_dir_all(&host.work_dir) {
             tracing::warn!(dir = %host.work_dir.display(), %error, "cannot save or restore snapshots; restart this \
                                                                     node");
@@ -242,29 +242,32 @@ impl Server {
     /// Reserves a slot for a new connection. If there is none, the connection is closed at once, as in Consul: reading the request only to
     /// refuse it would not protect the node.
     fn admit(&self, admission: &Arc<Admission>, stream: &TcpStream, client: SocketAddr) -> Option<ConnectionSlot> {
-        let entered =
-            if crate::open_files::is_reserved(stream) { Err(Full::Total) } else { admission.enter(client.ip()) };
+        let entered = if crate::open_files::is_reserved(stream) {
+            Err(LimitReached::Total)
+        } else {
+            admission.acquire(client.ip())
+        };
         match entered {
-            Ok(place) => {
+            Ok(slot) => {
                 if let Err(error) = stream.set_nodelay(true) {
                     tracing::debug!(%client, %error, "large responses may be delayed");
                 }
-                return Some(place);
+                return Some(slot);
             }
-            Err(Full::Total) => {
-                self.refused().connections.inc();
+            Err(LimitReached::Total) => {
+                self.refusal_metrics().connections.inc();
                 tracing::debug!(%client, "too many connections: raise `http.connections_max`, or the limit of open files");
             }
-            Err(Full::Client) => {
-                self.refused().connections_per_client.inc();
+            Err(LimitReached::Client) => {
+                self.refusal_metrics().connections_per_client.inc();
                 tracing::debug!(%client, "too many connections of one client: raise `http.connections_per_client_max`");
             }
         }
         None
     }
 
-    fn refused(&self) -> &Refused {
-        self.host().refused()
+    fn refusal_metrics(&self) -> &Refused {
+        self.host().refusal_metrics()
     }
 }
 
@@ -301,12 +304,12 @@ async fn accept(listener: TcpListener, server: Arc<Server>, admission: Arc<Admis
     loop {
         match listener.accept().await {
             Ok((stream, client)) => {
-                let Some(place) = server.admit(&admission, &stream, client) else { continue };
-                let activity = place.activity.clone();
-                let serving = greet(server.clone(), stream, Client::Remote(client), place, connections.clone());
-                activity.served_by(connections.spawn(serving).abort_handle());
+                let Some(slot) = server.admit(&admission, &stream, client) else { continue };
+                let activity = slot.activity.clone();
+                let serving = serve_probes(server.clone(), stream, Client::Remote(client), slot, connections.clone());
+                activity.set_task(connections.spawn(serving).abort_handle());
             }
-            Err(error) => not_accepted(&error).await,
+            Err(error) => handle_accept_error(&error).await,
         }
     }
 }
@@ -326,57 +329,57 @@ async fn accept_local(listener: UnixListener, server: Arc<Server>, connections: 
                     }
                 };
                 match Arc::clone(&places).try_acquire_owned() {
-                    Ok(place) => {
+                    Ok(slot) => {
                         let stream = SharedStream::new(stream, Arc::default());
-                        let serving = serve_connection(server.clone(), stream, Bytes::new(), who, Requests::All);
+                        let serving = serve_connection(server.clone(), stream, Bytes::new(), who, AllowedRequests::All);
                         connections.spawn(async move {
                             serving.await;
-                            drop(place);
+                            drop(slot);
                         });
                     }
-                    Err(_) => tracing::warn!(who = who.who(), "too many connections to the admin socket"),
+                    Err(_) => tracing::warn!(who = who.audit_name(), "too many connections to the admin socket"),
                 }
             }
-            Err(error) => not_accepted(&error).await,
+            Err(error) => handle_accept_error(&error).await,
         }
     }
 }
 
-async fn not_accepted(error: &io::Error) {
-    if is_of_the_connection(error) {
+async fn handle_accept_error(error: &io::Error) {
+    if is_connection_error(error) {
         tracing::debug!(%error, "connection ended before it was accepted");
     } else {
         tracing::warn!(%error, "cannot accept connections; the node tries again");
-        tokio::time::sleep(ACCEPT_RETRY).await;
+        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
     }
 }
 
-fn is_of_the_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
 /// Serves a connection from the network on the thread for health checks, until it sends any other request.
-async fn greet(
+async fn serve_probes(
     server: Arc<Server>,
     stream: TcpStream,
     client: Client,
-    place: ConnectionSlot,
+    slot: ConnectionSlot,
     connections: TaskTracker,
 ) {
-    let served = direct::serve(&server, stream, Bytes::new(), &client, &place.activity, Requests::Probes);
-    let Next::Elsewhere(stream, before) = served.await else { return };
+    let served = direct::serve(&server, stream, Bytes::new(), &client, &slot.activity, AllowedRequests::Probes);
+    let Next::HandOff(stream, before) = served.await else { return };
     if probe_thread::begins_with_probe(&before) {
-        let stream = SharedStream::new(stream, place.activity.clone());
-        return Box::pin(serve_connection(server, stream, before, client, Requests::Probes)).await;
+        let stream = SharedStream::new(stream, slot.activity.clone());
+        return Box::pin(serve_connection(server, stream, before, client, AllowedRequests::Probes)).await;
     }
     let stream = match stream.into_std() {
         Ok(stream) => stream,
         Err(error) => return tracing::debug!(%client, %error, "connection ended"),
     };
-    let (activity, runtime) = (place.activity.clone(), server.runtime.clone());
-    let serving = connections.spawn_on(serve_remote(server, stream, before, client, place), &runtime);
-    activity.served_by(serving.abort_handle());
+    let (activity, runtime) = (slot.activity.clone(), server.runtime.clone());
+    let serving = connections.spawn_on(serve_remote(server, stream, before, client, slot), &runtime);
+    activity.set_task(serving.abort_handle());
 }
 
 /// Serves a connection from the network until it ends, and then frees its slot.
@@ -385,26 +388,26 @@ async fn serve_remote(
     stream: std::net::TcpStream,
     before: Bytes,
     client: Client,
-    place: ConnectionSlot,
+    slot: ConnectionSlot,
 ) {
     // Moves the connection to the runtime of this thread.
     let stream = match TcpStream::from_std(stream) {
         Ok(stream) => stream,
         Err(error) => return tracing::debug!(%client, %error, "connection ended"),
     };
-    match direct::serve(&server, stream, before, &client, &place.activity, Requests::All).await {
-        Next::Over => {}
-        Next::Elsewhere(stream, before) => {
-            let stream = SharedStream::new(stream, place.activity.clone());
+    match direct::serve(&server, stream, before, &client, &slot.activity, AllowedRequests::All).await {
+        Next::Closed => {}
+        Next::HandOff(stream, before) => {
+            let stream = SharedStream::new(stream, slot.activity.clone());
             // On the heap, so that a connection that only waits for changes stays small.
-            Box::pin(serve_connection(server, stream, before, client, Requests::All)).await;
+            Box::pin(serve_connection(server, stream, before, client, AllowedRequests::All)).await;
         }
     }
 }
 
 /// The requests that are allowed on a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Requests {
+enum AllowedRequests {
     All,
     /// Health checks and metrics. After any other request the connection is closed, so that the client connects again and is served by
     /// other threads.
@@ -412,36 +415,36 @@ enum Requests {
 }
 
 /// Handles the requests of one connection that the HTTP library serves.
-struct Answering<'c, S> {
+struct RequestHandler<'c, S> {
     server: &'c Server,
     client: &'c Client,
     stream: &'c SharedStream<S>,
     clock: &'c HeadClock,
-    requests: Requests,
+    requests: AllowedRequests,
     /// Whether a part of the last request's body may be unread.
-    has_rest: AtomicBool,
+    has_unread_body: AtomicBool,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Answering<'_, S> {
-    async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
-        let _answering = self.clock.answering();
+impl<S: AsyncRead + AsyncWrite + Unpin> RequestHandler<'_, S> {
+    async fn handle(&self, request: Request<Incoming>) -> Response<Body> {
+        let _answering = self.clock.begin_request();
         let _busy = self.stream.busy().await;
         let has_body = !request.body().is_end_stream();
         let may_wait = !has_body && half_close::may_wait(request.uri());
-        let is_last = self.requests == Requests::Probes && !probe_thread::is_probe(request.uri().path());
+        let is_last = self.requests == AllowedRequests::Probes && !probe_thread::is_probe(request.uri().path());
         // Reading the body would ask the client to send it.
         let waits_to_send = request.headers().contains_key(EXPECT);
-        let rest = has_body.then(BodyRest::default);
-        let answer = pipeline::answer(self.server.node(), &self.server.metrics, self.client, request, rest.clone());
+        let rest = has_body.then(UnreadBody::default);
+        let reply = pipeline::handle(self.server.node(), &self.server.metrics, self.client, request, rest.clone());
         let mut response =
-            if may_wait { half_close::while_there(answer, self.stream.closed()).await } else { answer.await };
+            if may_wait { half_close::while_connected(reply, self.stream.closed()).await } else { reply.await };
         // The body of a refused request may still be on its way. The next request on this connection begins after it.
         let is_unread = match rest.and_then(|rest| rest.take()) {
             Some(rest) => waits_to_send || !Box::pin(upload::discard(rest)).await,
             None => false,
         };
         let is_refused = has_body && !response.status().is_success();
-        self.has_rest.store(is_unread || is_refused, Ordering::Relaxed);
+        self.has_unread_body.store(is_unread || is_refused, Ordering::Relaxed);
         if is_last || is_unread || self.server.stop.is_cancelled() {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
@@ -455,40 +458,40 @@ async fn serve_connection<S>(
     stream: SharedStream<S>,
     before: Bytes,
     client: Client,
-    requests: Requests,
+    requests: AllowedRequests,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (clock, sending) = (HeadClock::new(), SendClock::new());
-    let io = TokioIo::new(Timed::new(before, stream.clone(), clock.clone(), sending.clone()));
-    let requests = Answering {
+    let io = TokioIo::new(TimedStream::new(before, stream.clone(), clock.clone(), sending.clone()));
+    let requests = RequestHandler {
         server: &server,
         client: &client,
         stream: &stream,
         clock: &clock,
         requests,
-        has_rest: AtomicBool::new(false),
+        has_unread_body: AtomicBool::new(false),
     };
     let service = service_fn(|request| {
         let requests = &requests;
-        async move { Ok::<_, Infallible>(requests.answer(request).await) }
+        async move { Ok::<_, Infallible>(requests.handle(request).await) }
     });
     let connection = server.http1.serve_connection(io, service);
     tokio::pin!(connection);
     let (mut head_max, send_max) = timeouts(&server.host().limits);
-    let mut looks = every(head_max.min(send_max));
+    let mut looks = ticker(head_max.min(send_max));
     let mut draining = false;
     let ended = loop {
         tokio::select! {
             ended = connection.as_mut() => break ended,
             _ = looks.tick() => {
                 if clock.is_overdue(head_max) {
-                    server.refused().slow_head.inc();
+                    server.refusal_metrics().slow_head.inc();
                     tracing::debug!(%client, "the header of a request was not received in time");
                     return;
                 }
                 if sending.is_overdue(send_max) {
-                    server.refused().slow_reader.inc();
+                    server.refusal_metrics().slow_reader.inc();
                     tracing::debug!(%client, "a response was not read in time");
                     return;
                 }
@@ -501,31 +504,31 @@ async fn serve_connection<S>(
                 // The connection is not closed at once, because that would cut off a client that has just connected or is about to send its
                 // next request. Such a request is answered with `Connection: close`. But the node does not wait long for a request that has
                 // not begun.
-                head_max = head_max.min(DRAIN_HEAD_MAX);
-                looks = every(head_max);
+                head_max = head_max.min(DRAIN_HEAD_TIMEOUT);
+                looks = ticker(head_max);
             }
-            () = server.cut.cancelled() => return,
+            () = server.force_close.cancelled() => return,
         }
     };
     let is_unreadable = ended.as_ref().is_err_and(hyper::Error::is_parse);
     if let Err(error) = ended {
         tracing::debug!(%client, %error, "connection ended");
     }
-    if is_unreadable || requests.has_rest.load(Ordering::Relaxed) {
+    if is_unreadable || requests.has_unread_body.load(Ordering::Relaxed) {
         tokio::select! {
             () = stream.linger() => {}
-            () = server.cut.cancelled() => {}
+            () = server.force_close.cancelled() => {}
         }
     }
 }
 
 /// Returns the time limits for the head of a request, and for reading a response.
 fn timeouts(limits: &LiveLimits) -> (Duration, Duration) {
-    let limits = limits.now();
+    let limits = limits.current();
     (limits.header_timeout, limits.transfer_timeout)
 }
 
-fn every(period: Duration) -> Interval {
+fn ticker(period: Duration) -> Interval {
     let period = period.max(Duration::from_millis(1));
     let mut ticks = tokio::time::interval_at(Instant::now() + period, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

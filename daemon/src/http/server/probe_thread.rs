@@ -29,7 +29,7 @@ impl ProbeThread {
 /// Returns whether this thread answers the path, which may include a query.
 pub(crate) fn is_probe(path: &str) -> bool {
     let path = path.split('?').next().unwrap_or_default();
-    probes::ROUTES.iter().any(|route| route.pattern.rest(path.as_bytes()).is_some())
+    probes::ROUTES.iter().any(|route| route.pattern.match_suffix(path.as_bytes()).is_some())
 }
 
 /// Returns whether these first bytes of a connection request such a path.

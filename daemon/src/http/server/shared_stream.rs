@@ -14,74 +14,74 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 /// The most bytes that are read ahead while the client waits for a response. The rest stays in the kernel.
-const AHEAD_BYTES_MAX: usize = 8 * 1024;
+const READ_AHEAD_BYTES_MAX: usize = 8 * 1024;
 /// The size of one read of input that is discarded.
 const DISCARD_BYTES: usize = 16 * 1024;
 /// The most unwanted input that is read after the last response.
 const LINGER_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The longest time for which unwanted input is read.
-const LINGER_MAX: Duration = Duration::from_secs(30);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Reading unwanted input ends when the client has sent nothing for this time.
-const LINGER_SILENCE_MAX: Duration = Duration::from_secs(2);
+const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A handle to the connection. All clones refer to the same one.
 pub(crate) struct SharedStream<S> {
-    line: Arc<Mutex<Line<S>>>,
+    state: Arc<Mutex<StreamState<S>>>,
     activity: Arc<Activity>,
 }
 
-struct Line<S> {
+struct StreamState<S> {
     stream: S,
     /// Bytes that were read while a response was produced. The library reads them first.
-    ahead: BytesMut,
+    read_ahead: BytesMut,
     /// Whether a part of a response may not have been accepted by the kernel yet.
     is_sending: bool,
 }
 
 /// As long as this value exists, a request is in progress.
-pub(crate) struct Busy<'a> {
+pub(crate) struct BusyGuard<'a> {
     activity: &'a Activity,
 }
 
-impl Drop for Busy<'_> {
+impl Drop for BusyGuard<'_> {
     fn drop(&mut self) {
-        self.activity.answered();
+        self.activity.mark_responded();
     }
 }
 
 impl<S> Clone for SharedStream<S> {
     fn clone(&self) -> SharedStream<S> {
-        SharedStream { line: self.line.clone(), activity: self.activity.clone() }
+        SharedStream { state: self.state.clone(), activity: self.activity.clone() }
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> SharedStream<S> {
     pub(crate) fn new(stream: S, activity: Arc<Activity>) -> SharedStream<S> {
-        let line = Line { stream, ahead: BytesMut::new(), is_sending: false };
-        SharedStream { line: Arc::new(Mutex::new(line)), activity }
+        let state = StreamState { stream, read_ahead: BytesMut::new(), is_sending: false };
+        SharedStream { state: Arc::new(Mutex::new(state)), activity }
     }
 
     /// Marks a request as in progress until the result is dropped. Never returns if the connection is being closed.
-    pub(crate) async fn busy(&self) -> Busy<'_> {
+    pub(crate) async fn busy(&self) -> BusyGuard<'_> {
         if !self.activity.begin() {
             std::future::pending::<()>().await;
         }
-        Busy { activity: &self.activity }
+        BusyGuard { activity: &self.activity }
     }
 
     /// Returns when the client has closed its side, or the whole connection. Must only be called while the library does not read.
     pub(crate) async fn closed(&self) {
-        poll_fn(|cx| lock(&self.line).poll_closed(cx)).await;
+        poll_fn(|cx| lock(&self.state).poll_closed(cx)).await;
     }
 
     /// Reads and discards further input of the client, within limits, until it closes its side. If a socket is closed
     /// with unread input, the kernel resets the connection, and the client may lose the response that was sent before.
     pub(crate) async fn linger(&self) {
-        let end = Instant::now() + LINGER_MAX;
+        let end = Instant::now() + LINGER_TIMEOUT;
         let (mut chunk, mut left) = (vec![0; DISCARD_BYTES], LINGER_BYTES_MAX);
         while left > 0 {
-            let read = poll_fn(|cx| lock(&self.line).poll_discard(cx, &mut chunk));
-            match tokio::time::timeout_at(end.min(Instant::now() + LINGER_SILENCE_MAX), read).await {
+            let read = poll_fn(|cx| lock(&self.state).poll_discard(cx, &mut chunk));
+            match tokio::time::timeout_at(end.min(Instant::now() + LINGER_IDLE_TIMEOUT), read).await {
                 Ok(Ok(bytes)) if bytes > 0 => left = left.saturating_sub(bytes),
                 Ok(_) | Err(_) => return,
             }
@@ -89,13 +89,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SharedStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> Line<S> {
+impl<S: AsyncRead + Unpin> StreamState<S> {
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut chunk = [0; 1024];
-        while self.ahead.len() < AHEAD_BYTES_MAX {
+        while self.read_ahead.len() < READ_AHEAD_BYTES_MAX {
             match ready!(self.poll_discard(cx, &mut chunk)) {
                 Ok(0) | Err(_) => return Poll::Ready(()),
-                Ok(bytes) => self.ahead.extend_from_slice(&chunk[..bytes]),
+                Ok(bytes) => self.read_ahead.extend_from_slice(&chunk[..bytes]),
             }
         }
         // A client that has sent this much ahead expects responses, so it counts as connected.
@@ -111,16 +111,16 @@ impl<S: AsyncRead + Unpin> Line<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for SharedStream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let mut line = lock(&self.line);
-        if !line.ahead.is_empty() {
-            let length = line.ahead.len().min(buf.remaining());
-            buf.put_slice(&line.ahead[..length]);
-            line.ahead.advance(length);
+        let mut state = lock(&self.state);
+        if !state.read_ahead.is_empty() {
+            let length = state.read_ahead.len().min(buf.remaining());
+            buf.put_slice(&state.read_ahead[..length]);
+            state.read_ahead.advance(length);
             return Poll::Ready(Ok(()));
         }
-        let polled = Pin::new(&mut line.stream).poll_read(cx, buf);
-        if polled.is_pending() && !line.is_sending {
-            self.activity.rest();
+        let polled = Pin::new(&mut state.stream).poll_read(cx, buf);
+        if polled.is_pending() && !state.is_sending {
+            self.activity.mark_idle();
         }
         polled
     }
@@ -128,9 +128,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for SharedStream<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for SharedStream<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let mut line = lock(&self.line);
-        line.is_sending = true;
-        Pin::new(&mut line.stream).poll_write(cx, buf)
+        let mut state = lock(&self.state);
+        state.is_sending = true;
+        Pin::new(&mut state.stream).poll_write(cx, buf)
     }
 
     fn poll_write_vectored(
@@ -138,25 +138,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for SharedStream<S> {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut line = lock(&self.line);
-        line.is_sending = true;
-        Pin::new(&mut line.stream).poll_write_vectored(cx, bufs)
+        let mut state = lock(&self.state);
+        state.is_sending = true;
+        Pin::new(&mut state.stream).poll_write_vectored(cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {
-        lock(&self.line).stream.is_write_vectored()
+        lock(&self.state).stream.is_write_vectored()
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // The library flushes after it has written all its data.
-        let mut line = lock(&self.line);
-        let polled = Pin::new(&mut line.stream).poll_flush(cx);
-        line.is_sending = polled.is_pending();
+        let mut state = lock(&self.state);
+        let polled = Pin::new(&mut state.stream).poll_flush(cx);
+        state.is_sending = polled.is_pending();
         polled
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut lock(&self.line).stream).poll_shutdown(cx)
+        Pin::new(&mut lock(&self.state).stream).poll_shutdown(cx)
     }
 }
 
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_rests_when_its_answer_is_flushed_and_nothing_more_has_come() {
+    async fn a_connection_is_idle_when_its_response_is_flushed_and_no_input_is_pending() {
         let (_client, server) = duplex(64);
         let activity = Arc::<Activity>::default();
         let mut stream = SharedStream::new(server, activity.clone());
@@ -200,7 +200,7 @@ mod tests {
         };
         assert!(activity.begin() && !look(&mut stream).await);
         stream.write_all(b"answer").await.unwrap();
-        activity.answered();
+        activity.mark_responded();
         assert!(!look(&mut stream).await);
         stream.flush().await.unwrap();
         assert!(look(&mut stream).await);

@@ -98,24 +98,24 @@ impl TargetEscaper {
 mod tests {
     use super::*;
 
-    const TYPED: &str = "GET /\"<a>`?b=\"<`>\" HTTP/1.1\r\nIf-Match: \"<?\"\r\n\r\n";
+    const UNESCAPED: &str = "GET /\"<a>`?b=\"<`>\" HTTP/1.1\r\nIf-Match: \"<?\"\r\n\r\n";
     const ESCAPED: &str = "GET /\"%3Ca%3E%60?b=%22%3C`%3E%22 HTTP/1.1\r\nIf-Match: \"<?\"\r\n\r\n";
 
     #[test]
     fn only_targets_are_escaped_however_the_bytes_arrive() {
-        let length = TYPED.len();
+        let length = UNESCAPED.len();
         let chunked = "PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\nContent-Length: 1\r\n\r\n";
         let table = [
             ("\r\n".to_owned(), ESCAPED),
-            (format!("PUT / HTTP/1.1\r\nCONTENT-length: {length} \r\nA: b\r\n\r\n{TYPED}"), ESCAPED),
-            (format!("PUT / HTTP/1.1\nContent-Length:{length}\n\n{TYPED}"), ESCAPED),
-            (format!("{chunked}{length:X}\r\n{TYPED}\r\n1\r\n<\r\n0\r\nContent-Length: 9\r\n\r\n"), ESCAPED),
-            (format!("{chunked}{length:x};extension\r\n{TYPED}\r\n0\r\n\r\n"), TYPED),
-            (format!("PUT / HTTP/1.1\r\nContent-Length: {length:070}\r\n\r\n{TYPED}"), TYPED),
-            ("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_owned(), TYPED),
+            (format!("PUT / HTTP/1.1\r\nCONTENT-length: {length} \r\nA: b\r\n\r\n{UNESCAPED}"), ESCAPED),
+            (format!("PUT / HTTP/1.1\nContent-Length:{length}\n\n{UNESCAPED}"), ESCAPED),
+            (format!("{chunked}{length:X}\r\n{UNESCAPED}\r\n1\r\n<\r\n0\r\nContent-Length: 9\r\n\r\n"), ESCAPED),
+            (format!("{chunked}{length:x};extension\r\n{UNESCAPED}\r\n0\r\n\r\n"), UNESCAPED),
+            (format!("PUT / HTTP/1.1\r\nContent-Length: {length:070}\r\n\r\n{UNESCAPED}"), UNESCAPED),
+            ("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_owned(), UNESCAPED),
         ];
         for (between, last) in table {
-            let sent = format!("{TYPED}{between}{TYPED}");
+            let sent = format!("{UNESCAPED}{between}{UNESCAPED}");
             for size in 1..=sent.len() {
                 let mut escaper = TargetEscaper::default();
                 let pieces = sent.as_bytes().chunks(size);

@@ -29,17 +29,17 @@ const BUSY: u64 = u64::MAX - 1;
 pub(crate) struct SendClock {
     base: Instant,
     /// `IDLE` if nothing waits, or the begin of the wait in milliseconds since `base`.
-    since: AtomicU64,
+    blocked_since: AtomicU64,
     bytes: AtomicU64,
 }
 
 /// For this time after the first wait, the kernel's buffers may still grow, so the bytes that they accept do not show that the client
 /// reads.
-pub(super) const SETTLE: Duration = if cfg!(test) { Duration::ZERO } else { Duration::from_millis(250) };
+pub(super) const BUFFER_SETTLE_TIME: Duration = if cfg!(test) { Duration::ZERO } else { Duration::from_millis(250) };
 
 impl SendClock {
     pub(crate) fn new() -> Arc<SendClock> {
-        Arc::new(SendClock { base: Instant::now(), since: AtomicU64::new(IDLE), bytes: AtomicU64::new(0) })
+        Arc::new(SendClock { base: Instant::now(), blocked_since: AtomicU64::new(IDLE), bytes: AtomicU64::new(0) })
     }
 
     fn now(&self) -> u64 {
@@ -47,15 +47,15 @@ impl SendClock {
     }
 
     /// Records written bytes, or that a write has to wait.
-    fn wrote(&self, polled: &Poll<io::Result<usize>>) {
-        let since = self.since.load(Ordering::Relaxed);
+    fn record_write(&self, polled: &Poll<io::Result<usize>>) {
+        let since = self.blocked_since.load(Ordering::Relaxed);
         let waits = since != IDLE;
         match polled {
             Poll::Pending if !waits => {
                 self.bytes.store(0, Ordering::Relaxed);
-                self.since.store(self.now(), Ordering::Relaxed);
+                self.blocked_since.store(self.now(), Ordering::Relaxed);
             }
-            Poll::Ready(Ok(bytes)) if waits && self.now() >= since + millis(SETTLE) => {
+            Poll::Ready(Ok(bytes)) if waits && self.now() >= since + millis(BUFFER_SETTLE_TIME) => {
                 self.bytes.fetch_add(to_u64(*bytes), Ordering::Relaxed);
             }
             Poll::Pending | Poll::Ready(_) => {}
@@ -63,15 +63,15 @@ impl SendClock {
     }
 
     /// Records that the kernel has accepted everything.
-    fn is_flushed(&self) {
-        if self.since.load(Ordering::Relaxed) != IDLE {
-            self.since.store(IDLE, Ordering::Relaxed);
+    fn record_flush(&self) {
+        if self.blocked_since.load(Ordering::Relaxed) != IDLE {
+            self.blocked_since.store(IDLE, Ordering::Relaxed);
         }
     }
 
     /// Returns whether responses have waited for longer than `timeout`, plus one second per KiB that was read meanwhile.
     pub(crate) fn is_overdue(&self, timeout: Duration) -> bool {
-        let since = self.since.load(Ordering::Relaxed);
+        let since = self.blocked_since.load(Ordering::Relaxed);
         let allowed = millis(timeout).saturating_add((self.bytes.load(Ordering::Relaxed) >> 10).saturating_mul(1_000));
         since != IDLE && self.now().saturating_sub(since) >= allowed
     }
@@ -79,7 +79,7 @@ impl SendClock {
 
 /// As long as this value exists, a request is being answered.
 #[derive(Debug)]
-pub(crate) struct Answering<'c> {
+pub(crate) struct RequestGuard<'c> {
     clock: &'c HeadClock,
 }
 
@@ -88,15 +88,15 @@ impl HeadClock {
         Arc::new(HeadClock { base: Instant::now(), state: AtomicU64::new(IDLE) })
     }
 
-    fn bytes_came(&self) {
+    fn record_read(&self) {
         if self.state.load(Ordering::Relaxed) == IDLE {
             self.state.store(self.now(), Ordering::Relaxed);
         }
     }
 
-    pub(crate) fn answering(&self) -> Answering<'_> {
+    pub(crate) fn begin_request(&self) -> RequestGuard<'_> {
         self.state.store(BUSY, Ordering::Relaxed);
-        Answering { clock: self }
+        RequestGuard { clock: self }
     }
 
     /// Returns whether a head has been arriving for at least this time.
@@ -119,37 +119,42 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(BUSY - 1)
 }
 
-impl Drop for Answering<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
         self.clock.state.store(IDLE, Ordering::Relaxed);
     }
 }
 
 /// A stream that reports reads and writes to the clocks, and escapes the targets of its requests.
-pub(crate) struct Timed<S> {
+pub(crate) struct TimedStream<S> {
     /// Bytes that were already read from the stream and escaped. They are returned first.
-    before: Bytes,
+    read_ahead: Bytes,
     stream: S,
     escaper: TargetEscaper,
     clock: Arc<HeadClock>,
-    sending: Arc<SendClock>,
+    send_clock: Arc<SendClock>,
 }
 
-impl<S> Timed<S> {
-    /// `before` has the bytes that were already read, from the beginning of a request.
-    pub(crate) fn new(before: Bytes, stream: S, clock: Arc<HeadClock>, sending: Arc<SendClock>) -> Timed<S> {
+impl<S> TimedStream<S> {
+    /// `read_ahead` has the bytes that were already read, from the beginning of a request.
+    pub(crate) fn new(
+        read_ahead: Bytes,
+        stream: S,
+        clock: Arc<HeadClock>,
+        send_clock: Arc<SendClock>,
+    ) -> TimedStream<S> {
         let mut escaper = TargetEscaper::default();
-        let before = escaper.escaped(&before).map_or(before, Bytes::from);
-        Timed { before, stream, escaper, clock, sending }
+        let read_ahead = escaper.escaped(&read_ahead).map_or(read_ahead, Bytes::from);
+        TimedStream { read_ahead, stream, escaper, clock, send_clock }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Timed<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if !self.before.is_empty() {
-            let length = self.before.len().min(buf.remaining());
-            buf.put_slice(&self.before.split_to(length));
-            self.clock.bytes_came();
+        if !self.read_ahead.is_empty() {
+            let length = self.read_ahead.len().min(buf.remaining());
+            buf.put_slice(&self.read_ahead.split_to(length));
+            self.clock.record_read();
             return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
@@ -157,19 +162,19 @@ impl<S: AsyncRead + Unpin> AsyncRead for Timed<S> {
         if polled.is_ready() && buf.filled().len() > before {
             if let Some(escaped) = self.escaper.escaped(&buf.filled()[before..]) {
                 buf.set_filled(before);
-                self.before = escaped.into();
+                self.read_ahead = escaped.into();
                 return self.poll_read(cx, buf);
             }
-            self.clock.bytes_came();
+            self.clock.record_read();
         }
         polled
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Timed<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.sending.wrote(&polled);
+        self.send_clock.record_write(&polled);
         polled
     }
 
@@ -179,7 +184,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Timed<S> {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
-        self.sending.wrote(&polled);
+        self.send_clock.record_write(&polled);
         polled
     }
 
@@ -189,7 +194,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Timed<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // hyper flushes after it has written all its data.
-        self.sending.is_flushed();
+        self.send_clock.record_flush();
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
@@ -203,16 +208,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_answer_that_waits_to_be_read_is_overdue() {
+    fn only_a_response_that_waits_to_be_read_is_overdue() {
         let clock = SendClock::new();
-        clock.wrote(&Poll::Ready(Ok(9_000)));
+        clock.record_write(&Poll::Ready(Ok(9_000)));
         assert!(!clock.is_overdue(Duration::ZERO), "it was read at once");
-        clock.wrote(&Poll::Pending);
+        clock.record_write(&Poll::Pending);
         assert!(clock.is_overdue(Duration::ZERO) && !clock.is_overdue(Duration::from_secs(60)));
-        clock.wrote(&Poll::Ready(Ok(9_000)));
+        clock.record_write(&Poll::Ready(Ok(9_000)));
         assert!(!clock.is_overdue(Duration::ZERO), "9 KB read are good for eight seconds");
-        clock.wrote(&Poll::Pending);
-        clock.is_flushed();
+        clock.record_write(&Poll::Pending);
+        clock.record_flush();
         assert!(!clock.is_overdue(Duration::ZERO));
     }
 
@@ -220,11 +225,11 @@ mod tests {
     fn only_an_unfinished_head_is_overdue() {
         let clock = HeadClock::new();
         assert!(!clock.is_overdue(Duration::ZERO), "idle");
-        clock.bytes_came();
+        clock.record_read();
         assert!(clock.is_overdue(Duration::ZERO));
         assert!(!clock.is_overdue(Duration::from_secs(60)));
-        let answering = clock.answering();
-        clock.bytes_came();
+        let answering = clock.begin_request();
+        clock.record_read();
         assert!(!clock.is_overdue(Duration::ZERO), "a request is being answered");
         drop(answering);
         assert!(!clock.is_overdue(Duration::ZERO), "idle again");

@@ -4,7 +4,7 @@ use super::admission::{Activity, Admission, ConnectionSlot};
 use super::direct::{self, Next};
 use super::shared_stream::SharedStream;
 use super::wire::TlsConnection;
-use super::{Requests, Server, not_accepted, serve_connection};
+use super::{AllowedRequests, Server, handle_accept_error, serve_connection};
 use crate::http::protocol::client::{Client, PortKind};
 use crate::tls::ClientTls;
 use bytes::Bytes;
@@ -37,32 +37,32 @@ pub(super) async fn accept(
     loop {
         match listener.accept().await {
             Ok((stream, client)) => {
-                let Some(place) = server.admit(&admission, &stream, client) else { continue };
-                let activity = place.activity.clone();
-                let serving = serve(port.clone(), server.clone(), stream, client, place);
-                activity.served_by(connections.spawn(serving).abort_handle());
+                let Some(slot) = server.admit(&admission, &stream, client) else { continue };
+                let activity = slot.activity.clone();
+                let serving = serve(port.clone(), server.clone(), stream, client, slot);
+                activity.set_task(connections.spawn(serving).abort_handle());
             }
-            Err(error) => not_accepted(&error).await,
+            Err(error) => handle_accept_error(&error).await,
         }
     }
 }
 
 /// Serves one connection until it ends, and then frees its slot.
-async fn serve(port: Port, server: Arc<Server>, stream: TcpStream, client: SocketAddr, place: ConnectionSlot) {
-    let patience = server.host().limits.now().header_timeout;
+async fn serve(port: Port, server: Arc<Server>, stream: TcpStream, client: SocketAddr, slot: ConnectionSlot) {
+    let timeout = server.host().limits.current().header_timeout;
     let stream = tokio::select! {
-        done = tokio::time::timeout(patience, port.tls.accept(stream)) => match done {
+        done = tokio::time::timeout(timeout, port.tls.accept(stream)) => match done {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => return log_failure(client, &error),
             Err(_) => {
-                server.refused().slow_head.inc();
+                server.refusal_metrics().slow_head.inc();
                 return tracing::debug!(%client, "TLS handshake did not complete in time");
             }
         },
-        () = server.cut.cancelled() => return,
+        () = server.force_close.cancelled() => return,
     };
-    serve_stream(server, stream, Client::Encrypted(client, port.serves), place.activity.clone()).await;
-    drop(place);
+    serve_stream(server, stream, Client::Encrypted(client, port.serves), slot.activity.clone()).await;
+    drop(slot);
 }
 
 /// Warns if this node has refused the certificate or the algorithms of a client, which only receives the number of an alert.
@@ -87,12 +87,12 @@ pub(super) async fn serve_stream(
     activity: Arc<Activity>,
 ) {
     let stream = TlsConnection::new(stream);
-    match direct::serve(&server, stream, Bytes::new(), &client, &activity, Requests::All).await {
-        Next::Over => {}
-        Next::Elsewhere(stream, before) => {
+    match direct::serve(&server, stream, Bytes::new(), &client, &activity, AllowedRequests::All).await {
+        Next::Closed => {}
+        Next::HandOff(stream, before) => {
             let stream = SharedStream::new(stream.into_stream(), activity);
             // On the heap, so that a connection that only waits for changes stays small.
-            Box::pin(serve_connection(server, stream, before, client, Requests::All)).await;
+            Box::pin(serve_connection(server, stream, before, client, AllowedRequests::All)).await;
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The connections that `direct` serves, with or without TLS. This module does not depend on HTTP.
 
-use super::timeouts::SETTLE;
+use super::timeouts::BUFFER_SETTLE_TIME;
 use bytes::BytesMut;
 use futures_util::FutureExt as _;
 use konsul_api::number::to_u64;
@@ -19,37 +19,37 @@ const READ_BYTES: usize = 2048;
 
 /// A connection that holds no buffer between requests.
 pub(super) trait Wire: Send {
-    /// Returns when [`Wire::take_in`] has a result, which may be that the client has closed its side.
+    /// Returns when [`Wire::read_available`] has a result, which may be that the client has closed its side.
     fn readable(&mut self) -> impl Future<Output = io::Result<()>> + Send;
 
     /// Appends the bytes that have arrived, without waiting. Returns 0 if the client has closed its side.
-    fn take_in(&mut self, unread: &mut BytesMut) -> io::Result<usize>;
+    fn read_available(&mut self, unread: &mut BytesMut) -> io::Result<usize>;
 
     /// Sends all bytes. The client may read slowly, within the time limit.
-    fn write_all(&mut self, bytes: &[u8], patience: &mut SendTimeout) -> impl Future<Output = io::Result<()>> + Send;
+    fn write_all(&mut self, bytes: &[u8], timeout: &mut SendTimeout) -> impl Future<Output = io::Result<()>> + Send;
 }
 
 /// Measures how long a response has been waiting to be read, and how much was read since then. Bytes that the kernel accepts at first do
 /// not count as read.
 pub(super) struct SendTimeout {
     allowed: Duration,
-    waits: Option<(Instant, u64)>,
+    blocked_since: Option<(Instant, u64)>,
 }
 
 impl SendTimeout {
     pub(super) fn new(allowed: Duration) -> SendTimeout {
-        SendTimeout { allowed, waits: None }
+        SendTimeout { allowed, blocked_since: None }
     }
 
     /// Returns the remaining time, which includes one second per KiB that was read.
-    fn left(&mut self) -> Duration {
-        let (since, read) = *self.waits.get_or_insert_with(|| (Instant::now(), 0));
+    fn remaining(&mut self) -> Duration {
+        let (since, read) = *self.blocked_since.get_or_insert_with(|| (Instant::now(), 0));
         self.allowed.saturating_add(Duration::from_secs(read >> 10)).saturating_sub(since.elapsed())
     }
 
-    fn was_read(&mut self, bytes: usize) {
-        if let Some((since, read)) = &mut self.waits
-            && since.elapsed() >= SETTLE
+    fn record_progress(&mut self, bytes: usize) {
+        if let Some((since, read)) = &mut self.blocked_since
+            && since.elapsed() >= BUFFER_SETTLE_TIME
         {
             *read = read.saturating_add(to_u64(bytes));
         }
@@ -58,7 +58,7 @@ impl SendTimeout {
     /// Waits for an operation that depends on the client, at most for the remaining time.
     async fn wait<T>(&mut self, done: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let slow = |_| io::Error::new(ErrorKind::TimedOut, "the response was not read in time");
-        timeout(self.left(), done).await.map_err(slow)?
+        timeout(self.remaining(), done).await.map_err(slow)?
     }
 }
 
@@ -67,7 +67,7 @@ impl Wire for TcpStream {
         TcpStream::readable(self).await
     }
 
-    fn take_in(&mut self, unread: &mut BytesMut) -> io::Result<usize> {
+    fn read_available(&mut self, unread: &mut BytesMut) -> io::Result<usize> {
         unread.reserve(READ_BYTES);
         // Unlike `try_read_buf`, this notices that everything was read, which saves another system call.
         let came = self.read_buf(unread).now_or_never().unwrap_or_else(|| Err(ErrorKind::WouldBlock.into()));
@@ -77,15 +77,15 @@ impl Wire for TcpStream {
         came
     }
 
-    async fn write_all(&mut self, bytes: &[u8], patience: &mut SendTimeout) -> io::Result<()> {
+    async fn write_all(&mut self, bytes: &[u8], timeout: &mut SendTimeout) -> io::Result<()> {
         let mut rest = bytes;
         while !rest.is_empty() {
             match self.try_write(rest) {
                 Ok(written) => {
-                    patience.was_read(written);
+                    timeout.record_progress(written);
                     rest = &rest[written..];
                 }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => patience.wait(self.writable()).await?,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => timeout.wait(self.writable()).await?,
                 Err(error) => return Err(error),
             }
         }
@@ -96,27 +96,27 @@ impl Wire for TcpStream {
 /// A connection with TLS. Whether data is available can only be determined by reading.
 pub(super) struct TlsConnection {
     stream: TlsStream<TcpStream>,
-    ahead: Option<BytesMut>,
+    read_ahead: Option<BytesMut>,
 }
 
 impl TlsConnection {
     pub(super) fn new(stream: TlsStream<TcpStream>) -> TlsConnection {
-        TlsConnection { stream, ahead: None }
+        TlsConnection { stream, read_ahead: None }
     }
 
     /// Returns the stream, to be served elsewhere. All data that was read must have been taken before.
     pub(super) fn into_stream(self) -> TlsStream<TcpStream> {
-        debug_assert!(self.ahead.is_none(), "what was read has to be taken first");
+        debug_assert!(self.read_ahead.is_none(), "what was read has to be taken first");
         self.stream
     }
 }
 
 impl Wire for TlsConnection {
     async fn readable(&mut self) -> io::Result<()> {
-        if self.ahead.is_some() {
+        if self.read_ahead.is_some() {
             return Ok(());
         }
-        let (stream, ahead) = (&mut self.stream, &mut self.ahead);
+        let (stream, ahead) = (&mut self.stream, &mut self.read_ahead);
         poll_fn(|cx| {
             let mut chunk = [0; READ_BYTES];
             let mut read = ReadBuf::new(&mut chunk);
@@ -127,8 +127,8 @@ impl Wire for TlsConnection {
         .await
     }
 
-    fn take_in(&mut self, unread: &mut BytesMut) -> io::Result<usize> {
-        let ahead = self.ahead.take().ok_or(ErrorKind::WouldBlock)?;
+    fn read_available(&mut self, unread: &mut BytesMut) -> io::Result<usize> {
+        let ahead = self.read_ahead.take().ok_or(ErrorKind::WouldBlock)?;
         let length = ahead.len();
         if unread.is_empty() {
             *unread = ahead;
@@ -138,13 +138,13 @@ impl Wire for TlsConnection {
         Ok(length)
     }
 
-    async fn write_all(&mut self, bytes: &[u8], patience: &mut SendTimeout) -> io::Result<()> {
+    async fn write_all(&mut self, bytes: &[u8], timeout: &mut SendTimeout) -> io::Result<()> {
         let mut rest = bytes;
         while !rest.is_empty() {
-            let written = patience.wait(self.stream.write(rest)).await?;
-            patience.was_read(written);
+            let written = timeout.wait(self.stream.write(rest)).await?;
+            timeout.record_progress(written);
             rest = &rest[written..];
         }
-        patience.wait(self.stream.flush()).await
+        timeout.wait(self.stream.flush()).await
     }
 }

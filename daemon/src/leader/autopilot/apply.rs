@@ -1,7 +1,7 @@
 //! Applies the planned step: one change in each round. The next round plans a failed step again.
 
 use super::super::LeaderDeps;
-use super::plan::{Step, Why};
+use super::plan::{RemovalReason, Step};
 use crate::cluster::audit::{Event, Outcome, event};
 use crate::raft::{Change, ChangeError, LeaderView};
 use crate::telemetry::events;
@@ -62,9 +62,9 @@ fn count(deps: &LeaderDeps, seen: &LeaderView, step: &Step) {
             tracing::info!(message_id = events::MEMBER_REMOVED, node = id, name = %name(*id), why = why.as_str(), "a node was removed");
             report(deps, event::MEMBER_REMOVE, format!("{} (node {id}): {}", name(*id), why.as_str()));
             match why {
-                Why::Dead => metrics.removed.dead.inc(),
-                Why::Replaced => metrics.removed.replaced.inc(),
-                Why::Retired => metrics.removed.retired.inc(),
+                RemovalReason::Dead => metrics.removed.dead.inc(),
+                RemovalReason::Replaced => metrics.removed.replaced.inc(),
+                RemovalReason::Retired => metrics.removed.retired.inc(),
             };
         }
     }

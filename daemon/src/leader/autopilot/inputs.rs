@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// Entries younger than this do not count as missing, because under load some are always in transit.
-const GRACE: Duration = Duration::from_millis(200);
+const IN_FLIGHT_WINDOW: Duration = Duration::from_millis(200);
 
 /// The observations about the members in this term.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(super) struct Tracker {
     began: Timestamp,
     members: BTreeMap<u64, History>,
     /// The end of the log at the times of the last rounds, oldest first.
-    ends: VecDeque<(Timestamp, u64)>,
+    log_ends: VecDeque<(Timestamp, u64)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,28 +35,28 @@ struct History {
 
 impl Tracker {
     pub(super) fn new(began: Timestamp) -> Tracker {
-        Tracker { began, members: BTreeMap::new(), ends: VecDeque::new() }
+        Tracker { began, members: BTreeMap::new(), log_ends: VecDeque::new() }
     }
 
     /// Continues after a time without a majority. That time does not count as silence or stability of any member, because this node
     /// may have been the isolated one. It starts with the last round, because no rounds run without a majority.
     pub(super) fn resumed(mut self, now: Timestamp) -> Tracker {
-        let away = self.ends.back().map_or(Duration::ZERO, |(looked, _)| now.since(*looked));
+        let away = self.log_ends.back().map_or(Duration::ZERO, |(looked, _)| now.since(*looked));
         for history in self.members.values_mut() {
             *history = History { since: history.since.plus(away), heard_at: history.heard_at.plus(away), ..*history };
         }
-        self.ends.clear();
+        self.log_ends.clear();
         self
     }
 
     /// Records a new observation.
-    pub(super) fn look(&mut self, seen: &LeaderView, limits: &Limits, now: Timestamp) {
-        self.ends.push_back((now, seen.last_index));
+    pub(super) fn observe(&mut self, seen: &LeaderView, limits: &Limits, now: Timestamp) {
+        self.log_ends.push_back((now, seen.last_index));
         // Keeps the newest end that is old enough, and all younger ones.
-        while self.ends.get(1).is_some_and(|(at, _)| now.since(*at) >= GRACE) {
-            self.ends.pop_front();
+        while self.log_ends.get(1).is_some_and(|(at, _)| now.since(*at) >= IN_FLIGHT_WINDOW) {
+            self.log_ends.pop_front();
         }
-        let due = self.ends.front().map_or(seen.last_index, |(_, end)| *end);
+        let due = self.log_ends.front().map_or(seen.last_index, |(_, end)| *end);
         self.members.retain(|id, _| seen.member(*id).is_some());
         for member in &seen.members {
             let healthy = is_healthy(member, due, limits);
@@ -175,18 +175,18 @@ mod tests {
             (1100, 5, true, 1100),
         ] {
             let seen = seen(10, vec![member(1, Some(10), Some(0)), member(2, Some(10), Some(silent))]);
-            tracker.look(&seen, &LIMITS, at(ms));
+            tracker.observe(&seen, &LIMITS, at(ms));
             let two = server(&tracker, &seen, 2);
             assert_eq!((two.healthy, two.stable_since), (healthy, since), "at {ms}");
         }
     }
 
     #[test]
-    fn entries_on_their_way_are_not_missing_and_a_log_that_stays_behind_is() {
+    fn entries_in_flight_are_no_lag_but_a_trailing_log_is() {
         let mut tracker = Tracker::new(at(0));
         let look = |tracker: &mut Tracker, ms, end, matched| {
             let seen = seen(end, vec![member(1, Some(end), Some(0)), member(2, matched, Some(1))]);
-            tracker.look(&seen, &LIMITS, at(ms));
+            tracker.observe(&seen, &LIMITS, at(ms));
             server(tracker, &seen, 2).healthy
         };
         assert!(!look(&mut tracker, 0, 1000, None), "nothing of its log is known");
@@ -198,12 +198,12 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_fenced_is_not_well_however_quickly_it_answers() {
+    fn a_fenced_member_is_unhealthy_even_if_it_responds() {
         let mut tracker = Tracker::new(at(0));
         for (ms, fenced) in [(100, false), (200, true), (300, false)] {
             let two = ObservedMember { fenced, ..member(2, Some(10), Some(1)) };
             let seen = seen(10, vec![member(1, Some(10), Some(0)), two]);
-            tracker.look(&seen, &LIMITS, at(ms));
+            tracker.observe(&seen, &LIMITS, at(ms));
             assert_eq!(server(&tracker, &seen, 2).healthy, !fenced, "at {ms}");
         }
     }
@@ -213,29 +213,29 @@ mod tests {
         let mut tracker = Tracker::new(at(0));
         let members =
             |silent| vec![member(1, Some(9), Some(0)), member(2, Some(9), Some(1)), member(3, Some(9), silent)];
-        tracker.look(&seen(9, members(Some(0))), &LIMITS, at(1000));
-        tracker.look(&seen(9, members(Some(3000))), &LIMITS, at(4000));
+        tracker.observe(&seen(9, members(Some(0))), &LIMITS, at(1000));
+        tracker.observe(&seen(9, members(Some(3000))), &LIMITS, at(4000));
         let mut tracker = tracker.resumed(at(64_000));
         let after = seen(9, members(Some(64_000)));
-        tracker.look(&after, &LIMITS, at(65_000));
+        tracker.observe(&after, &LIMITS, at(65_000));
         assert_eq!(server(&tracker, &after, 3).heard_at, 61_000, "silent for 4 s, not for 64");
         assert_eq!(server(&tracker, &after, 2).stable_since, 61_000);
     }
 
     #[test]
-    fn silence_is_counted_from_the_last_word_or_from_when_it_was_first_expected() {
+    fn silence_counts_from_the_last_contact_or_the_first_observation() {
         let mut tracker = Tracker::new(at(1000));
         let members = vec![member(1, Some(9), Some(0)), member(2, Some(9), Some(3000)), member(3, None, None)];
         let first = seen(9, members);
-        tracker.look(&first, &LIMITS, at(5000));
+        tracker.observe(&first, &LIMITS, at(5000));
         assert_eq!(server(&tracker, &first, 2).heard_at, 5000, "it was first seen now");
         assert_eq!(server(&tracker, &first, 3).heard_at, 5000);
         let later = seen(9, vec![member(1, Some(9), Some(0)), member(2, Some(9), Some(500)), member(3, None, None)]);
-        tracker.look(&later, &LIMITS, at(7000));
+        tracker.observe(&later, &LIMITS, at(7000));
         assert_eq!(server(&tracker, &later, 2).heard_at, 6500);
         assert_eq!(server(&tracker, &later, 3).heard_at, 5000);
-        tracker.look(&seen(9, vec![member(1, Some(9), Some(0))]), &LIMITS, at(8000));
-        tracker.look(&later, &LIMITS, at(9000));
+        tracker.observe(&seen(9, vec![member(1, Some(9), Some(0))]), &LIMITS, at(8000));
+        tracker.observe(&later, &LIMITS, at(9000));
         assert_eq!(server(&tracker, &later, 3).heard_at, 9000, "a member that was away is a new one");
     }
 }

@@ -18,16 +18,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-const ROUND: Duration = Duration::from_millis(100);
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The observations of the previous run, and their term. A leader may lose contact with its majority for a moment and still
 /// continue its term. On a busy host that happens repeatedly: without this memory, no member would ever count as silent or stable
 /// for long enough.
 #[derive(Clone, Default)]
-pub(super) struct SeenBefore(Arc<Mutex<Option<(u64, Tracker)>>>);
+pub(super) struct SavedTracker(Arc<Mutex<Option<(u64, Tracker)>>>);
 
-impl SeenBefore {
-    fn keep(&self, term: u64, tracker: Tracker) {
+impl SavedTracker {
+    fn save(&self, term: u64, tracker: Tracker) {
         *lock(&self.0) = Some((term, tracker));
     }
 
@@ -39,12 +39,12 @@ impl SeenBefore {
 }
 
 /// Runs while the term lasts and the leader has contact with a majority.
-pub(super) async fn run(deps: LeaderDeps, term: u64, stop: CancellationToken, before: SeenBefore) {
-    let mut tick = tokio::time::interval(ROUND);
+pub(super) async fn run(deps: LeaderDeps, term: u64, stop: CancellationToken, before: SavedTracker) {
+    let mut tick = tokio::time::interval(ROUND_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let now = deps.clock.now();
     let tracker = before.take(term).map_or_else(|| Tracker::new(now), |tracker| tracker.resumed(now));
-    let mut duty = Duty { tracker, deps, term, last: Plan::default() };
+    let mut duty = Autopilot { tracker, deps, term, last_plan: Plan::default() };
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
@@ -54,19 +54,19 @@ pub(super) async fn run(deps: LeaderDeps, term: u64, stop: CancellationToken, be
             tracing::warn!(%error, "autopilot cannot read the state; it tries again");
         }
     }
-    duty.deps.metrics.autopilot.forget();
-    before.keep(term, duty.tracker);
+    duty.deps.metrics.autopilot.reset();
+    before.save(term, duty.tracker);
 }
 
-struct Duty {
+struct Autopilot {
     deps: LeaderDeps,
     term: u64,
     tracker: Tracker,
     /// The plan of the last round. Repeated notes are not logged again.
-    last: Plan,
+    last_plan: Plan,
 }
 
-impl Duty {
+impl Autopilot {
     async fn round(&mut self) -> Result<(), StateError> {
         let consensus = self.deps.consensus.clone();
         // Held until the change is made, so that the observations remain true until then.
@@ -76,15 +76,15 @@ impl Duty {
             return Ok(());
         };
         let now = self.deps.clock.now();
-        self.tracker.look(&seen, &Limits::of(&policy, &self.deps), now);
-        let inputs = self.tracker.inputs(&seen, self.deps.seats);
+        self.tracker.observe(&seen, &Limits::of(&policy, &self.deps), now);
+        let inputs = self.tracker.inputs(&seen, self.deps.configured_voters);
         let plan = plan::plan(&policy, &inputs, now.as_millis());
         self.publish(&seen, &plan);
-        self.tell(&plan);
+        self.log_plan(&plan);
         if let Some(step) = &plan.step {
             apply::apply(&self.deps, &seen, step).await;
         }
-        self.last = plan;
+        self.last_plan = plan;
         Ok(())
     }
 
@@ -92,22 +92,23 @@ impl Duty {
         let wall = self.deps.clock.wall().as_millis();
         let report = self.tracker.report(seen, self.deps.clock.now(), wall, &plan.notes);
         let servers = report.servers.iter().map(|server| (server.id, server.healthy)).collect();
-        self.deps.metrics.autopilot.show(
+        self.deps.metrics.autopilot.publish(
             report.failure_tolerance(),
-            report.intended_tolerance(self.deps.seats),
+            report.intended_tolerance(self.deps.configured_voters),
             &servers,
         );
         self.deps.consensus.membership().publish_report(self.term, report.encode().into());
     }
 
     /// Logs the plan. A step that has to be planned again is logged again.
-    fn tell(&self, plan: &Plan) {
+    fn log_plan(&self, plan: &Plan) {
         if let Some(step) = &plan.step {
             tracing::info!(?step, "autopilot");
         }
         // Notes may contain counters that change in each round. They are compared without them, and logged only if something else
         // has changed.
-        if !plan.notes.iter().flat_map(|note| words(note)).eq(self.last.notes.iter().flat_map(|note| words(note))) {
+        if !plan.notes.iter().flat_map(|note| words(note)).eq(self.last_plan.notes.iter().flat_map(|note| words(note)))
+        {
             for note in &plan.notes {
                 tracing::info!(%note, "autopilot waits");
             }

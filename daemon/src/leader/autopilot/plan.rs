@@ -7,7 +7,7 @@
 //!
 //! Three guarantees hold for all inputs:
 //! - No change is started that the remaining voters could not commit.
-//! - Silent voters keep their votes if fewer than [`seats_min`] voters would remain. A cluster that shrank to the reachable members
+//! - Silent voters keep their votes if fewer than [`voters_min`] voters would remain. A cluster that shrank to the reachable members
 //!   could no longer distinguish a failed node from a partition.
 //! - A silent voter loses its vote, but not its identity. When it returns it is a learner, and becomes a voter again as soon as it
 //!   is stable. Only a member that stays away for days is removed.
@@ -67,17 +67,17 @@ pub(super) enum Step {
     /// Takes the vote of a silent voter until it returns.
     Demote { id: u64 },
     /// Removes a member. Its id is never used again.
-    Remove { id: u64, why: Why },
+    Remove { id: u64, why: RemovalReason },
 }
 
 /// The reason for removing a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Why {
+pub(super) enum RemovalReason {
     /// The member was retired earlier, and its removal was interrupted.
     Retired,
     /// A newer node has the same name.
     Replaced,
-    /// The member was silent for [`FORGOTTEN_AFTER`].
+    /// The member was silent for [`REMOVAL_DELAY`].
     Dead,
 }
 
@@ -89,12 +89,12 @@ pub(super) struct Plan {
     pub(super) notes: Vec<String>,
 }
 
-impl Why {
+impl RemovalReason {
     pub(super) fn as_str(self) -> &'static str {
         match self {
-            Why::Retired => "retired",
-            Why::Replaced => "replaced",
-            Why::Dead => "dead",
+            RemovalReason::Retired => "retired",
+            RemovalReason::Replaced => "replaced",
+            RemovalReason::Dead => "dead",
         }
     }
 }
@@ -106,7 +106,7 @@ pub(super) fn plan(policy: &AutopilotConfig, inputs: &Inputs, now: u64) -> Plan 
         Some(Step::Flatten)
     } else if inputs.settled {
         let step = round.finish_removals().or_else(|| round.promote());
-        step.or_else(|| round.forget_replaced()).or_else(|| round.clean_up())
+        step.or_else(|| round.remove_replaced()).or_else(|| round.clean_up())
     } else {
         round.notes.push("the newest membership is not committed yet".to_owned());
         None
@@ -116,19 +116,19 @@ pub(super) fn plan(policy: &AutopilotConfig, inputs: &Inputs, now: u64) -> Plan 
 
 /// Returns the minimum number of voters that a clean-up may leave. The policy can set it. The default is a majority of the intended
 /// voters, and at least three: with fewer, the cluster would not survive the next failure or partition.
-pub(super) fn seats_min(policy: &AutopilotConfig, inputs: &Inputs) -> usize {
+pub(super) fn voters_min(policy: &AutopilotConfig, inputs: &Inputs) -> usize {
     if policy.min_quorum > 0 {
         return usize::try_from(policy.min_quorum).unwrap_or(usize::MAX);
     }
-    majority(inputs.seats.max(inputs.voters().count())).max(VOTERS_FEWEST)
+    majority(inputs.seats.max(inputs.voters().count())).max(TOLERANT_VOTERS_MIN)
 }
 
 /// A member that was silent for this long is removed. The time is long enough to repair a host over a weekend. A new leader starts
 /// to count again.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(72 * 3_600);
+const REMOVAL_DELAY: Duration = Duration::from_secs(72 * 3_600);
 
 /// With fewer voters, no voter may fail.
-const VOTERS_FEWEST: usize = 3;
+const TOLERANT_VOTERS_MIN: usize = 3;
 
 impl Inputs {
     fn voters(&self) -> impl Iterator<Item = &Server> {
@@ -162,8 +162,8 @@ impl<'i> Round<'i> {
         self.notes.push(text);
     }
 
-    fn age(&self, moment: u64) -> Duration {
-        Duration::from_millis(self.now.saturating_sub(moment))
+    fn age(&self, since: u64) -> Duration {
+        Duration::from_millis(self.now.saturating_sub(since))
     }
 
     /// Completes removals that were recorded but not carried out, because their leader failed in between.
@@ -171,9 +171,9 @@ impl<'i> Round<'i> {
         let retired: Vec<&Server> = self.inputs.servers.iter().filter(|server| server.retired).collect();
         for server in retired {
             if server.leader {
-                let heir = self.inputs.voters().find(|voter| !voter.leader && !voter.retired && voter.healthy);
-                match heir {
-                    Some(heir) => return Some(Step::HandOver { to: heir.id }),
+                let successor = self.inputs.voters().find(|voter| !voter.leader && !voter.retired && voter.healthy);
+                match successor {
+                    Some(successor) => return Some(Step::HandOver { to: successor.id }),
                     None => self.note(format!(
                         "{server} is the leader and was removed, but no other voter can become the leader"
                     )),
@@ -181,7 +181,7 @@ impl<'i> Round<'i> {
             } else if self.successor(server).is_some() {
                 // The successor replaces it in a single change, see `promote`.
             } else if self.rest_can_commit(server) {
-                return Some(Step::Remove { id: server.id, why: Why::Retired });
+                return Some(Step::Remove { id: server.id, why: RemovalReason::Retired });
             }
         }
         None
@@ -242,7 +242,7 @@ impl<'i> Round<'i> {
     /// Returns how long a new member must have been healthy before it becomes a voter. The time is zero if the member is missing as
     /// a voter, because it replaces an earlier one or the cluster is incomplete: waiting would then be the greater risk.
     fn stabilization(&self, learner: &'i Server) -> Duration {
-        let incomplete = self.inputs.voters().count() < self.inputs.seats.max(VOTERS_FEWEST);
+        let incomplete = self.inputs.voters().count() < self.inputs.seats.max(TOLERANT_VOTERS_MIN);
         if incomplete || self.inputs.namesakes(learner).next().is_some() {
             return Duration::ZERO;
         }
@@ -250,9 +250,9 @@ impl<'i> Round<'i> {
     }
 
     /// Removes learners that were replaced before they became voters.
-    fn forget_replaced(&self) -> Option<Step> {
+    fn remove_replaced(&self) -> Option<Step> {
         let stale = self.inputs.learners().find(|learner| !self.inputs.is_newest(learner))?;
-        Some(Step::Remove { id: stale.id, why: Why::Replaced })
+        Some(Step::Remove { id: stale.id, why: RemovalReason::Replaced })
     }
 
     fn is_silent_for(&self, server: &Server, after: Duration) -> bool {
@@ -268,14 +268,14 @@ impl<'i> Round<'i> {
     }
 
     /// Returns whether a newer node with the same name is about to replace this voter.
-    fn is_coming_back(&self, dead: &Server) -> bool {
+    fn has_replacement(&self, dead: &Server) -> bool {
         let mut learners = self.inputs.learners();
         learners.any(|learner| learner.name == dead.name && learner.id > dead.id && self.may_vote(learner))
     }
 
     /// Takes the votes of silent voters, and removes members that stay away.
     fn clean_up(&mut self) -> Option<Step> {
-        let (voters, fewest) = (self.inputs.voters().count(), seats_min(self.policy, self.inputs));
+        let (voters, fewest) = (self.inputs.voters().count(), voters_min(self.policy, self.inputs));
         for dead in self.dead_voters() {
             let silent_s = self.age(dead.heard_at).as_secs();
             if !self.policy.cleanup_dead_servers {
@@ -288,7 +288,7 @@ impl<'i> Round<'i> {
                     "{dead} has been without contact for {silent_s} s and stays a voter: {left} voters are fewer than \
                      {fewest}"
                 ));
-            } else if self.is_coming_back(dead) {
+            } else if self.has_replacement(dead) {
                 self.note(format!(
                     "{dead} has been without contact for {silent_s} s; if it returns, it joins under another id"
                 ));
@@ -297,9 +297,9 @@ impl<'i> Round<'i> {
             }
         }
         // A learner on request may be the standby of a second site, and be cut off for days.
-        let is_forgotten = |learner: &&Server| !learner.stays_learner && self.is_silent_for(learner, FORGOTTEN_AFTER);
+        let is_forgotten = |learner: &&Server| !learner.stays_learner && self.is_silent_for(learner, REMOVAL_DELAY);
         let gone = self.inputs.learners().find(is_forgotten).filter(|_| self.policy.cleanup_dead_servers)?;
-        Some(Step::Remove { id: gone.id, why: Why::Dead })
+        Some(Step::Remove { id: gone.id, why: RemovalReason::Dead })
     }
 }
 

@@ -57,7 +57,7 @@ fn directory() -> PathBuf {
 }
 
 #[test]
-fn every_case_has_the_plan_that_is_written_beside_it() {
+fn every_case_matches_its_golden_plan() {
     let mut wrong = Vec::new();
     let mut cases: Vec<PathBuf> = directory().read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
     cases.sort();
@@ -113,14 +113,14 @@ proptest! {
             Some(Step::Demote { id }) => {
                 let left: BTreeSet<u64> = before.iter().copied().filter(|voter| *voter != id).collect();
                 prop_assert!(id != 1 && left.len() + 1 == before.len(), "the leader keeps its vote");
-                prop_assert!(left.len() >= seats_min(&policy, &inputs), "{} voters left", left.len());
+                prop_assert!(left.len() >= voters_min(&policy, &inputs), "{} voters left", left.len());
                 prop_assert!(left.iter().filter(|id| healthy(id)).count() >= majority(left.len()));
                 left
             }
             Some(Step::Remove { id, why }) => {
                 let left: BTreeSet<u64> = before.iter().copied().filter(|voter| *voter != id).collect();
                 prop_assert!(id != 1, "the leader is never removed by itself");
-                prop_assert!(why != Why::Dead || left == before, "a silent voter loses its vote first");
+                prop_assert!(why != RemovalReason::Dead || left == before, "a silent voter loses its vote first");
                 if left != before {
                     prop_assert!(left.iter().filter(|id| healthy(id)).count() >= majority(left.len()));
                 }

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_survives_the_wire() {
+    fn a_report_round_trips() {
         let report = report();
         let bytes = report.encode();
         assert_eq!(Report::decode(&bytes), Ok(report));

@@ -1,8 +1,8 @@
 //! Inspects, verifies and replays archives.
 
-use super::{DAMAGED, FAILED, Found, PRECONDITION, UNSUPPORTED, failed, tell};
+use super::{CommandResult, DAMAGED, FAILED, PRECONDITION, UNSUPPORTED, failed, print_result};
 use crate::backup::{
-    self, Archive, ArchiveError, ArchiveFault, Break, Chain, ChainError, EphemeralKeys, ReplayError, Until,
+    self, Archive, ArchiveError, ArchiveFault, Chain, ChainBreak, ChainError, EphemeralKeys, ReplayError, RestoreTarget,
 };
 use crate::clock::Clock;
 use crate::config::OfflineArchive;
@@ -21,24 +21,24 @@ use std::time::Instant;
 
 pub(super) fn run(work: &OfflineArchive) -> ExitCode {
     match work {
-        OfflineArchive::Inspect { file } => tell(inspect(file)),
+        OfflineArchive::Inspect { file } => print_result(inspect(file)),
         OfflineArchive::Verify { file, scratch } => {
             let scratch = scratch.clone().unwrap_or_else(std::env::temp_dir);
-            tell(verify(file, &scratch))
+            print_result(verify(file, &scratch))
         }
         OfflineArchive::Replay { file, segments, to_index, to_time_ms, present, out } => {
             let until = match (to_index, to_time_ms) {
-                (Some(index), _) => Until::Index(*index),
-                (None, Some(ms)) => Until::Time(*ms),
-                (None, None) => Until::Everything,
+                (Some(index), _) => RestoreTarget::Index(*index),
+                (None, Some(ms)) => RestoreTarget::Time(*ms),
+                (None, None) => RestoreTarget::EndOfLog,
             };
-            tell(replay(file, segments, until, *present, out))
+            print_result(replay(file, segments, until, *present, out))
         }
-        OfflineArchive::Keys { file, prefix } => tell(keys(file, prefix)),
+        OfflineArchive::Keys { file, prefix } => print_result(keys(file, prefix)),
     }
 }
 
-pub(super) fn open(path: &Path) -> Found<Archive> {
+pub(super) fn open(path: &Path) -> CommandResult<Archive> {
     let unread = |error| failed(format!("open {}", path.display()), &error);
     let file = File::open(path).map_err(unread)?;
     if !file.metadata().map_err(unread)?.is_file() {
@@ -49,10 +49,10 @@ pub(super) fn open(path: &Path) -> Found<Archive> {
         );
         return Err((PRECONDITION, text));
     }
-    Archive::open(file).map_err(|error| of(path, &error))
+    Archive::open(file).map_err(|error| archive_failure(path, &error))
 }
 
-pub(super) fn of(path: &Path, error: &ArchiveError) -> (u8, String) {
+pub(super) fn archive_failure(path: &Path, error: &ArchiveError) -> (u8, String) {
     let code = match error.fault() {
         ArchiveFault::Damaged => DAMAGED,
         ArchiveFault::Unsupported => UNSUPPORTED,
@@ -61,59 +61,65 @@ pub(super) fn of(path: &Path, error: &ArchiveError) -> (u8, String) {
     (code, format!("{}: {}", path.display(), chain(error)))
 }
 
-fn inspect(path: &Path) -> Found<ArchiveInfo> {
+fn inspect(path: &Path) -> CommandResult<ArchiveInfo> {
     Ok(open(path)?.facts())
 }
 
-fn verify(path: &Path, scratch: &Path) -> Found<VerifyResponse> {
+fn verify(path: &Path, scratch: &Path) -> CommandResult<VerifyResponse> {
     let began = Instant::now();
     let mut archive = open(path)?;
-    let restored = archive.restore_on_trial(scratch, u64::MAX).map_err(|error| of(path, &error))?;
+    let restored = archive.test_restore(scratch, u64::MAX).map_err(|error| archive_failure(path, &error))?;
     let took_ms = millis(began.elapsed());
     Ok(VerifyResponse { archive: archive.facts(), digest: restored.digest.to_string(), took_ms })
 }
 
 /// Returns the exit code and the message for a replay that failed.
-fn of_replay(error: &ReplayError) -> (u8, String) {
+fn replay_failure(error: &ReplayError) -> (u8, String) {
     let code = match error {
         ReplayError::Broken { source, .. } | ReplayError::Incomplete { source } => match source {
-            Break::Gap { .. } => PRECONDITION,
-            Break::Exchanged { .. } | Break::Damaged { .. } => DAMAGED,
+            ChainBreak::Gap { .. } => PRECONDITION,
+            ChainBreak::Replaced { .. } | ChainBreak::Damaged { .. } => DAMAGED,
         },
         ReplayError::Unknown(_) => PRECONDITION,
-        ReplayError::Chain(ChainError::Foreign { .. }) => DAMAGED,
-        ReplayError::Chain(ChainError::Read { .. }) | ReplayError::Make(_) | ReplayError::State(_) => FAILED,
+        ReplayError::Chain(ChainError::OtherCluster { .. }) => DAMAGED,
+        ReplayError::Chain(ChainError::Read { .. }) | ReplayError::Create(_) | ReplayError::State(_) => FAILED,
     };
     (code, chain(error))
 }
 
 /// Creates an archive of an earlier state. `present`: the last entry that the cluster has applied by now.
-fn replay(path: &Path, segments: &Path, until: Until, present: Option<u64>, out: &Path) -> Found<ReplayResponse> {
+fn replay(
+    path: &Path,
+    segments: &Path,
+    until: RestoreTarget,
+    present: Option<u64>,
+    out: &Path,
+) -> CommandResult<ReplayResponse> {
     let mut base = open(path)?;
-    let mut log = Chain::open(segments, &base).map_err(|error| of_replay(&error.into()))?;
+    let mut log = Chain::open(segments, &base).map_err(|error| replay_failure(&error.into()))?;
     let now_ms = Clock::start().wall().as_millis();
-    let reached = backup::find(&base, &mut log, until, present, now_ms).map_err(|error| of_replay(&error))?;
+    let reached = backup::find(&base, &mut log, until, present, now_ms).map_err(|error| replay_failure(&error))?;
     let scratch = out.parent().unwrap_or_else(|| Path::new("."));
-    let restored = base.restore_on_trial(scratch, u64::MAX).map_err(|error| of(path, &error))?;
-    backup::replay(&restored, &mut log, reached).map_err(|error| of_replay(&error))?;
+    let restored = base.test_restore(scratch, u64::MAX).map_err(|error| archive_failure(path, &error))?;
+    backup::replay(&restored, &mut log, reached).map_err(|error| replay_failure(&error))?;
     let written = |error| failed(format!("write {}", out.display()), &error);
     let new = || OpenOptions::new().read(true).write(true).create_new(true).clone();
     let content_path = out.with_extension("content");
     let content = new().open(&content_path).map_err(written)?;
     fs::remove_file(&content_path).map_err(written)?;
     let made = backup::archive_of(&restored, &base, reached, content);
-    let mut made = made.map_err(|error| of_replay(&error))?;
+    let mut made = made.map_err(|error| replay_failure(&error))?;
     let mut file = new().open(out).map_err(written)?;
     file.write_all(&made.head).map_err(written)?;
     made.content.seek(SeekFrom::Start(0)).map_err(written)?;
     std::io::copy(&mut made.content, &mut file).map_err(written)?;
-    Ok(ReplayResponse { archive: made.facts(), time: rfc3339(reached.time_ms), beyond: reached.beyond })
+    Ok(ReplayResponse { archive: made.facts(), time: rfc3339(reached.time_ms), beyond: reached.later_entries })
 }
 
-fn keys(path: &Path, prefix: &str) -> Found<Vec<Value>> {
+fn keys(path: &Path, prefix: &str) -> CommandResult<Vec<Value>> {
     let mut archive = open(path)?;
     let scratch = std::env::temp_dir();
-    let restored = archive.restore_on_trial(&scratch, u64::MAX).map_err(|error| of(path, &error))?;
+    let restored = archive.test_restore(&scratch, u64::MAX).map_err(|error| archive_failure(path, &error))?;
     let unread = |error: StateError| failed("read the keys".to_owned(), &error);
     let view = restored.store().view().map_err(unread)?;
     let ephemeral = EphemeralKeys::of(&view).map_err(unread)?;

@@ -3,13 +3,13 @@
 use super::owner::work_as_owner;
 use super::safety_copy::back_up;
 use super::{
-    DAMAGED, FAILED, Found, PRECONDITION, epoch_after, failed, look, open_storage, rejoin, rename, restore, survey,
-    tell,
+    CommandResult, DAMAGED, FAILED, PRECONDITION, epoch_after, failed, inspect_node, open_storage, print_result,
+    rejoin, rename, restore, survey,
 };
 use crate::backup;
 use crate::clock::Clock;
 use crate::cluster::take_over::{Fork, FormerMember, TakeOver};
-use crate::config::{Args, Config, Loaded, OfflineData};
+use crate::config::{Args, Config, LoadedConfig, OfflineData};
 use crate::raft_types::{LogId, NodeInfo};
 use crate::storage::{self, Identity, OfflineNode};
 use crate::telemetry::chain;
@@ -20,34 +20,38 @@ use std::process::ExitCode;
 
 pub(super) fn run(work: &OfflineData, args: &Args) -> ExitCode {
     match work {
-        OfflineData::Inspect { dir } => tell(match dir {
+        OfflineData::Inspect { dir } => print_result(match dir {
             Some(dir) => inspect(dir),
-            None => configured(args).and_then(|config| inspect(&config.storage.data_dir)),
+            None => load_config(args).and_then(|config| inspect(&config.storage.data_dir)),
         }),
-        OfflineData::Restore { file } => tell(configured(args).and_then(|config| restore::restore(&config, file))),
-        OfflineData::Rename { name } => tell(configured(args).and_then(|config| rename::rename(&config, name))),
-        OfflineData::Survey => tell(configured(args).and_then(survey::survey)),
+        OfflineData::Restore { file } => {
+            print_result(load_config(args).and_then(|config| restore::restore(&config, file)))
+        }
+        OfflineData::Rename { name } => {
+            print_result(load_config(args).and_then(|config| rename::rename(&config, name)))
+        }
+        OfflineData::Survey => print_result(load_config(args).and_then(survey::survey)),
         OfflineData::Rejoin { allow_lost_writes } => {
-            tell(configured(args).and_then(|config| rejoin::rejoin(config, *allow_lost_writes)))
+            print_result(load_config(args).and_then(|config| rejoin::rejoin(config, *allow_lost_writes)))
         }
         OfflineData::Recover { node_id, term, index } => {
             let last = LogPosition { term: *term, index: *index };
-            tell(configured(args).and_then(|config| recover(&config, *node_id, last)))
+            print_result(load_config(args).and_then(|config| recover(&config, *node_id, last)))
         }
     }
 }
 
-fn configured(args: &Args) -> Found<Config> {
-    Loaded::load(args).map(|loaded| loaded.config().clone()).map_err(|error| (2, chain(&error)))
+fn load_config(args: &Args) -> CommandResult<Config> {
+    LoadedConfig::load(args).map(|loaded| loaded.config().clone()).map_err(|error| (2, chain(&error)))
 }
 
-fn inspect(dir: &Path) -> Found<StoppedNode> {
+fn inspect(dir: &Path) -> CommandResult<StoppedNode> {
     // Inspecting a log creates a lock file. If the disk comes from another host, its owner may not exist here; root then continues
     // as root.
     drop(work_as_owner(dir, None));
     let left_behind = storage::left_behind(dir)
         .map_err(|error| failed("read why the cluster continued without this node".to_owned(), &error))?;
-    Ok(StoppedNode { left_behind, ..described(&look(dir)?, dir) })
+    Ok(StoppedNode { left_behind, ..described(&inspect_node(dir)?, dir) })
 }
 
 fn described(left: &OfflineNode, dir: &Path) -> StoppedNode {
@@ -62,7 +66,7 @@ fn described(left: &OfflineNode, dir: &Path) -> StoppedNode {
             .unwrap_or_default(),
         epoch: identity.map_or(0, |identity| identity.epoch),
         term: left.vote.map_or(0, |vote| vote.leader_id.term),
-        last: place(left.last),
+        last: log_position(left.last),
         committed: index(left.committed),
         snapshot: index(left.snapshot),
         members: backup::members(&left.membership),
@@ -71,15 +75,15 @@ fn described(left: &OfflineNode, dir: &Path) -> StoppedNode {
     }
 }
 
-fn place(id: Option<LogId>) -> LogPosition {
+fn log_position(id: Option<LogId>) -> LogPosition {
     LogPosition { term: id.map_or(0, |id| id.committed_leader_id().term), index: id.map_or(0, |id| id.index) }
 }
 
 /// Recovers the cluster. `last` is the last log entry at the time of planning: if it has changed, the node ran in between.
-fn recover(config: &Config, node_id: u64, last: LogPosition) -> Found<RecoverResponse> {
+fn recover(config: &Config, node_id: u64, last: LogPosition) -> CommandResult<RecoverResponse> {
     let dir = &config.storage.data_dir;
     work_as_owner(dir, Some(&config.storage.state_dir))?;
-    let left = look(dir)?;
+    let left = inspect_node(dir)?;
     if let Some(damage) = left.damage {
         return Err((DAMAGED, format!("the data in {} is damaged: {damage}; choose another survivor", dir.display())));
     }
@@ -87,8 +91,8 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> Found<RecoverRes
     let Some(identity) = left.identity else {
         return Err(refused(format!("{} does not belong to a member of a cluster", dir.display())));
     };
-    if identity.node_id != node_id || place(left.last) != last {
-        let (found, place) = (identity.node_id, place(left.last));
+    if identity.node_id != node_id || log_position(left.last) != last {
+        let (found, place) = (identity.node_id, log_position(left.last));
         return Err(refused(format!(
             "the plan is for node {node_id} with its last entry at index {} of term {}, but {} contains node {found} \
              at index {} of term {}: create a new plan",
@@ -110,21 +114,21 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> Found<RecoverRes
     let backup = back_up(dir, recoveries(epoch))?;
     let noted = take_over.store(dir).and_then(|()| storage::clear_left_behind(dir));
     noted.map_err(|error| (FAILED, format!("{}; nothing was changed", chain(&error))))?;
-    let entry = surgery(config, Identity { epoch, is_founder: false, ..identity.clone() }, info)
+    let entry = force_single_voter(config, Identity { epoch, is_founder: false, ..identity.clone() }, info)
         .map_err(|why| (FAILED, format!("{why}; a copy of the previous data is in {}", backup.display())))?;
     Ok(RecoverResponse {
         name: identity.name,
         node_id,
         cluster_id: uuid::Uuid::from_bytes(identity.cluster_id).to_string(),
         epoch,
-        entry: place(Some(entry)),
+        entry: log_position(Some(entry)),
         backup: backup.display().to_string(),
     })
 }
 
 /// Describes the recovery of a node whose log ends here. A recovery that was interrupted after it changed the epoch is continued, because
 /// a further epoch would look newer than that of another host which has taken over meanwhile.
-fn take_over(dir: &Path, fork: Fork, former: Vec<FormerMember>) -> Found<TakeOver> {
+fn take_over(dir: &Path, fork: Fork, former: Vec<FormerMember>) -> CommandResult<TakeOver> {
     let is_interrupted = |it: &TakeOver| (it.epoch, it.fork.term, it.fork.index) == (fork.epoch, fork.term, fork.index);
     // The file of an earlier recovery is replaced, so it need not be readable.
     if let Some(interrupted) = TakeOver::load(dir).ok().flatten().filter(is_interrupted) {
@@ -134,7 +138,7 @@ fn take_over(dir: &Path, fork: Fork, former: Vec<FormerMember>) -> Found<TakeOve
 }
 
 /// Makes the node the only voter. `identity` has the new epoch.
-fn surgery(config: &Config, identity: Identity, info: NodeInfo) -> Result<LogId, String> {
+fn force_single_voter(config: &Config, identity: Identity, info: NodeInfo) -> Result<LogId, String> {
     let mut storage = open_storage(config).map_err(|e| chain(&e))?;
     let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(|e| chain(&e))?;
     runtime.block_on(async {

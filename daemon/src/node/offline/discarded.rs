@@ -4,7 +4,7 @@
 //! failed, and the last writes may never have been acknowledged.
 
 use super::{network_runtime, open_storage};
-use crate::cluster::take_over::{Fork, TakeOver, ToldFork};
+use crate::cluster::take_over::{Fork, ReportedFork, TakeOver};
 use crate::config::Config;
 use crate::durable;
 use crate::raft_types::{Entry, EntryPayload, LogId};
@@ -29,13 +29,13 @@ const READ_BYTES_MAX: usize = 4 << 20;
 
 /// Writes the file, if there are such writes. `left`: the data of this node. `joined`: its new identity. A failure does not keep the node
 /// from joining, because its data is kept.
-pub(super) fn keep(config: &Config, left: &OfflineNode, joined: &Identity, told: ToldFork) -> DiscardedWrites {
+pub(super) fn save(config: &Config, left: &OfflineNode, joined: &Identity, reported: ReportedFork) -> DiscardedWrites {
     let Some(before) = &left.identity else { return unknown("its log cannot be read".to_owned()) };
     let dir = &config.storage.data_dir;
     // This node may give up a take-over of its own, of which the cluster knows nothing.
     let own =
         TakeOver::load(dir).ok().flatten().filter(|own| (own.epoch, own.fork.epoch) == (before.epoch, joined.epoch));
-    let fork = match fork_of(before, joined, own.map_or(told, |own| ToldFork(Some(own.fork)))) {
+    let fork = match fork_of(before, joined, own.map_or(reported, |own| ReportedFork(Some(own.fork)))) {
         Ok(None) if has_list(dir) => return listed_earlier(dir),
         Ok(Some(fork)) if left.last.is_some_and(|last| is_after(last, fork)) => fork,
         Ok(_) => return DiscardedWrites::default(),
@@ -46,7 +46,7 @@ pub(super) fn keep(config: &Config, left: &OfflineNode, joined: &Identity, told:
     let incomplete = (indexes.start > fork.index + 1)
         .then(|| format!("its log begins at index {}, and earlier writes are only in its snapshot", indexes.start));
     let path = dir.join(format!("{FILE}-e{}.jsonl", before.epoch));
-    match list(config, indexes, fork, &path) {
+    match write_list(config, indexes, fork, &path) {
         Ok(count) => DiscardedWrites { count, file: (count > 0).then(|| path.display().to_string()), incomplete },
         Err(error) => unknown(format!("list them in {}: {}", path.display(), chain(&error))),
     }
@@ -67,14 +67,18 @@ fn unknown(why: String) -> DiscardedWrites {
 }
 
 /// Returns where the log of this node and that of the cluster part; `None`: they do not. The error is the reason why that is unknown.
-fn fork_of(before: &Identity, joined: &Identity, ToldFork(told): ToldFork) -> Result<Option<Fork>, &'static str> {
+fn fork_of(
+    before: &Identity,
+    joined: &Identity,
+    ReportedFork(reported): ReportedFork,
+) -> Result<Option<Fork>, &'static str> {
     if before.cluster_id != joined.cluster_id {
         return Err("it joins another cluster");
     }
     if before.epoch == joined.epoch {
         return Ok(None);
     }
-    let fork = told.ok_or("the cluster has no record of its recovery")?;
+    let fork = reported.ok_or("the cluster has no record of its recovery")?;
     // After a take-over of its own, this node has a later epoch.
     if before.epoch == fork.epoch || recoveries(before.epoch) > recoveries(fork.epoch) {
         return Ok(Some(fork));
@@ -88,7 +92,7 @@ fn is_after(id: LogId, fork: Fork) -> bool {
 }
 
 /// Writes the file, and returns the number of its lines. An empty file is removed.
-fn list(config: &Config, indexes: Range<u64>, fork: Fork, path: &Path) -> io::Result<u64> {
+fn write_list(config: &Config, indexes: Range<u64>, fork: Fork, path: &Path) -> io::Result<u64> {
     let runtime = network_runtime().map_err(|(_, why)| io::Error::other(why))?;
     let storage = open_storage(config).map_err(io::Error::other)?;
     let part = path.with_extension("part");
@@ -138,10 +142,10 @@ fn writes(command: &[u8], is_of_client: bool) -> Result<Vec<Value>, DecodeError>
             members.into_iter().map(|member| writes(member, false)).collect::<Result<Vec<_>, _>>()?.concat()
         }
         Command::AclChecked { command, .. } => writes(command, true)?,
-        Command::Kv(write) => vec![of_key(write)],
-        Command::Batch(batch) => batch.ops.into_iter().map(of_key).collect(),
-        Command::Txn(ops) => ops.iter().filter_map(of_txn).collect(),
-        Command::Lock(lock) => vec![of_lock(&lock)],
+        Command::Kv(write) => vec![key_line(write)],
+        Command::Batch(batch) => batch.ops.into_iter().map(key_line).collect(),
+        Command::Txn(ops) => ops.iter().filter_map(txn_line).collect(),
+        Command::Lock(lock) => vec![lock_line(&lock)],
         Command::Session(_) => other("session"),
         Command::Catalog(_) => other("catalog"),
         Command::Acl(_) => other("acl"),
@@ -151,10 +155,10 @@ fn writes(command: &[u8], is_of_client: bool) -> Result<Vec<Value>, DecodeError>
     })
 }
 
-fn of_txn(op: &TxnOp<'_>) -> Option<Value> {
+fn txn_line(op: &TxnOp<'_>) -> Option<Value> {
     match op {
-        TxnOp::Write(write) => Some(of_key(*write)),
-        TxnOp::Lock(lock) => Some(of_lock(lock)),
+        TxnOp::Write(write) => Some(key_line(*write)),
+        TxnOp::Lock(lock) => Some(lock_line(lock)),
         TxnOp::Catalog(_) => Some(json!({ "op": "catalog" })),
         TxnOp::Get { .. }
         | TxnOp::GetTree { .. }
@@ -164,7 +168,7 @@ fn of_txn(op: &TxnOp<'_>) -> Option<Value> {
     }
 }
 
-fn of_key(write: KvWrite<'_>) -> Value {
+fn key_line(write: KvWrite<'_>) -> Value {
     match write {
         KvWrite::Set { key, value, flags } => with_value(line("set", key), value, flags),
         KvWrite::Cas { key, value, flags, .. } => with_value(line("cas", key), value, flags),
@@ -174,7 +178,7 @@ fn of_key(write: KvWrite<'_>) -> Value {
     }
 }
 
-fn of_lock(lock: &LockWrite<'_>) -> Value {
+fn lock_line(lock: &LockWrite<'_>) -> Value {
     with_value(line(if lock.acquire { "lock" } else { "unlock" }, lock.key), lock.value, lock.flags)
 }
 
@@ -224,7 +228,7 @@ mod tests {
         let identity =
             |epoch| Identity { cluster_id: [7; 16], node_id: 1, name: String::new(), is_founder: false, epoch };
         let fork = Fork { epoch: 1_000_001, term: 3, index: 9 };
-        let found = |epoch, told| fork_of(&identity(epoch), &identity(2_000_002), ToldFork(told)).ok();
+        let found = |epoch, reported| fork_of(&identity(epoch), &identity(2_000_002), ReportedFork(reported)).ok();
         let table = [
             (2_000_002, Some(None)),
             (1_000_001, Some(Some(fork))),

@@ -39,7 +39,7 @@ const DAMAGED: u8 = 4;
 const UNSUPPORTED: u8 = 5;
 
 /// The result, or an exit code with its message.
-type Found<T> = Result<T, (u8, String)>;
+type CommandResult<T> = Result<T, (u8, String)>;
 
 /// Runs an offline command.
 pub fn run(work: &Offline, args: &Args) -> ExitCode {
@@ -51,10 +51,10 @@ pub fn run(work: &Offline, args: &Args) -> ExitCode {
     }
 }
 
-fn tell<T: Serialize>(found: Found<T>) -> ExitCode {
+fn print_result<T: Serialize>(found: CommandResult<T>) -> ExitCode {
     match found {
-        Ok(answer) => {
-            let text = serde_json::to_string_pretty(&answer).expect("answers have string keys only");
+        Ok(response) => {
+            let text = serde_json::to_string_pretty(&response).expect("answers have string keys only");
             match writeln!(io::stdout(), "{text}") {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(_) => ExitCode::from(FAILED),
@@ -68,7 +68,7 @@ fn tell<T: Serialize>(found: Found<T>) -> ExitCode {
 }
 
 /// Inspects the data of the node in this data directory.
-fn look(dir: &Path) -> Found<OfflineNode> {
+fn inspect_node(dir: &Path) -> CommandResult<OfflineNode> {
     storage::inspect_node(dir).map_err(|error| {
         let code = match &error {
             InspectError::NoNode { .. } | InspectError::Open { source: OpenError::InUse { .. }, .. } => PRECONDITION,
@@ -79,7 +79,7 @@ fn look(dir: &Path) -> Found<OfflineNode> {
 }
 
 /// Returns the epoch for a recovery that continues this one.
-fn epoch_after(before: u32) -> Found<u32> {
+fn epoch_after(before: u32) -> CommandResult<u32> {
     let why = || (PRECONDITION, format!("no epoch follows {before}; restore a backup into a new cluster"));
     epoch::after(before, rand::random()).ok_or_else(why)
 }
@@ -91,7 +91,7 @@ fn open_storage(config: &Config) -> Result<Storage, OpenError> {
 }
 
 /// Returns a runtime for requests to other hosts. It starts no thread before the first request, so the user can still be switched.
-fn network_runtime() -> Found<Runtime> {
+fn network_runtime() -> CommandResult<Runtime> {
     Builder::new_current_thread().enable_all().build().map_err(|error| failed("start the runtime".to_owned(), &error))
 }
 

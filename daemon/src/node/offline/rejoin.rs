@@ -4,18 +4,18 @@
 //! key, as after a crash during a join.
 
 use super::owner::work_as_owner;
-use super::{FAILED, Found, PRECONDITION, discarded, look, network_runtime};
+use super::{CommandResult, FAILED, PRECONDITION, discarded, inspect_node, network_runtime};
 use crate::clock::Clock;
 use crate::cluster::FoundingPromise;
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry::{self, Entry, JoinParameters, Newcomer};
+use crate::cluster::entry::{self, ClusterEntry, JoinParameters, Newcomer};
 use crate::cluster::entry_requests::{self, EnterError};
 use crate::cluster::local;
 use crate::cluster::token::{Purpose, Token};
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::node::build;
-use crate::node::rejoin::{self, admission_dir, keep_token};
+use crate::node::rejoin::{self, admission_dir, store_token};
 use crate::peer;
 use crate::storage::{self, OfflineNode};
 use crate::telemetry::chain;
@@ -26,7 +26,7 @@ use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::path::Path;
 use std::time::Duration;
 
-const WHY: &str = "an operator lets this node join again";
+const REJOIN_REASON: &str = "an operator lets this node join again";
 /// A token may also name lost hosts, which must not delay the join for long.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -35,7 +35,7 @@ fn refused(why: &str) -> (u8, String) {
 }
 
 /// Reads the token from standard input. If this is interrupted, running it again completes it.
-pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> Found<RejoinResponse> {
+pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<RejoinResponse> {
     let text = io::read_to_string(io::stdin()).map_err(|error| (FAILED, format!("read the token: {error}")))?;
     let token = Token::parse(&text).map_err(|error| (PRECONDITION, chain(&error)))?;
     if !matches!(token.purpose(), Purpose::Join { .. }) {
@@ -44,7 +44,7 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> Found<RejoinRes
     if !config.cluster.peers.is_empty() || config.tls.files.is_some() {
         return Err(refused("this node has static peers or certificate files, so it cannot join with a token"));
     }
-    let config = config.of_entered();
+    let config = config.for_joined_node();
     let dir = &config.storage.data_dir;
     let me = build::newcomer(&config);
     let listen = local::listener(me.listen, &build::info(&config).rpc);
@@ -60,7 +60,7 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> Found<RejoinRes
     // After an earlier attempt, the data may be set aside already.
     let is_joining = storage::member_identity(dir).is_none() && matches!(rejoin::token(dir), Ok(Some(_)));
     // Also shows that the node does not run.
-    let left = if is_joining { None } else { Some(look(dir)?) };
+    let left = if is_joining { None } else { Some(inspect_node(dir)?) };
     if !allow_lost_writes && left.as_ref().is_some_and(|left| is_only_voter(left, dir)) {
         return Err(refused(
             "this node is the only voter of its cluster, so it may have the only copy of acknowledged writes: start it, \
@@ -74,7 +74,7 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> Found<RejoinRes
     if let Some(own) = required {
         check_cluster(own, &clusters_of_contacts(&token, listen)?)?;
     }
-    let entry = ask_for_admission(&config, &Newcomer { listen, data_dir: admission_dir(dir), ..me }, &token)?;
+    let entry = request_admission(&config, &Newcomer { listen, data_dir: admission_dir(dir), ..me }, &token)?;
     // Discovery may have found a host that the token does not name.
     if let Some(own) = required {
         check_cluster(own, &[entry.identity.cluster_id]).map_err(|(code, why)| {
@@ -82,11 +82,11 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> Found<RejoinRes
         })?;
     }
     let discarded = match &left {
-        Some(left) => discarded::keep(&config, left, &entry.identity, entry.fork),
+        Some(left) => discarded::save(&config, left, &entry.identity, entry.fork),
         None => discarded::listed_earlier(dir),
     };
-    let written = keep_token(dir, &token)
-        .and_then(|()| storage::set_aside_later(dir, WHY))
+    let written = store_token(dir, &token)
+        .and_then(|()| storage::set_aside_later(dir, REJOIN_REASON))
         // Last, because the node does not start before.
         .and_then(|()| storage::clear_left_behind(dir));
     written.map_err(|error| (FAILED, chain(&error)))?;
@@ -95,7 +95,7 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> Found<RejoinRes
 
 /// Returns the clusters in the certificates of the hosts that the token names. Asking them uses no token and adds no member. The CA in the
 /// token would not decide it, because a cluster may have replaced its CA while this node was away.
-fn clusters_of_contacts(token: &Token, listen: SocketAddr) -> Found<Vec<[u8; 16]>> {
+fn clusters_of_contacts(token: &Token, listen: SocketAddr) -> CommandResult<Vec<[u8; 16]>> {
     let others = token.contacts().iter().filter(|contact| !is_own(contact, listen));
     let shown =
         network_runtime()?.block_on(join_all(others.map(|contact| peer::server_identity(contact, HANDSHAKE_TIMEOUT))));
@@ -103,7 +103,7 @@ fn clusters_of_contacts(token: &Token, listen: SocketAddr) -> Found<Vec<[u8; 16]
 }
 
 /// Refuses a token that leads only to other clusters than that of this node.
-fn check_cluster(own: [u8; 16], found: &[[u8; 16]]) -> Found<()> {
+fn check_cluster(own: [u8; 16], found: &[[u8; 16]]) -> CommandResult<()> {
     let Some(other) = found.first().filter(|_| !found.contains(&own)) else { return Ok(()) };
     Err(refused(&format!(
         "the token is of cluster {}, but this node has the data of cluster {}, perhaps its last copy: to continue with \
@@ -125,14 +125,21 @@ fn is_own(contact: &str, listen: SocketAddr) -> bool {
 }
 
 /// Returns when another host has accepted the token. A final refusal is returned at once.
-fn ask_for_admission(config: &Config, me: &Newcomer, token: &Token) -> Found<Entry> {
+fn request_admission(config: &Config, me: &Newcomer, token: &Token) -> CommandResult<ClusterEntry> {
     let clock = Clock::start();
     let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
     let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
-    let (lobby, _requests) = entry_requests::lobby();
+    let (lobby, _requests) = entry_requests::entry_channel();
     let promise = FoundingPromise::new(clock);
-    let way = JoinParameters { token, via: &[], discovery: &discovery, lobby: &lobby, promise: &promise, wished: true };
-    match network_runtime()?.block_on(Box::pin(entry::by_token(me, way, || clock.wall().as_millis()))) {
+    let way = JoinParameters {
+        token,
+        via: &[],
+        discovery: &discovery,
+        entry_handle: &lobby,
+        promise: &promise,
+        is_interactive: true,
+    };
+    match network_runtime()?.block_on(Box::pin(entry::join_with_token(me, way, || clock.wall().as_millis()))) {
         Ok(entry) => Ok(entry),
         Err(EnterError::Refused { why } | EnterError::Unreachable { why }) => Err(refused(&why)),
         Err(error @ (EnterError::Failed { .. } | EnterError::Busy { .. } | EnterError::Stopping)) => {

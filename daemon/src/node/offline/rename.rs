@@ -4,9 +4,9 @@
 //! can therefore sign a certificate with the new name. When the node starts, it announces the name, and the leader records it.
 
 use super::owner::work_as_owner;
-use super::{DAMAGED, FAILED, Found, PRECONDITION, look, open_storage};
+use super::{CommandResult, DAMAGED, FAILED, PRECONDITION, inspect_node, open_storage};
 use crate::clock::Clock;
-use crate::cluster::ca::{self, Ca, CaRecord, KEY, Subject, Term};
+use crate::cluster::ca::{self, Ca, CaRecord, IssuePeriod, KEY, Subject};
 use crate::cluster::entry::sealing_keys;
 use crate::cluster::identity::IdentityFiles;
 use crate::config::Config;
@@ -23,14 +23,14 @@ pub(super) struct Renamed {
     name: String,
 }
 
-pub(super) fn rename(config: &Config, name: &str) -> Found<Renamed> {
+pub(super) fn rename(config: &Config, name: &str) -> CommandResult<Renamed> {
     let dir = &config.storage.data_dir;
     let refused = |why: String| (PRECONDITION, format!("{why}; nothing was changed"));
     if !is_node_name(name) {
         return Err(refused(format!("{name:?} is not a valid node name: 1 to 63 letters, digits, '-', '_' and '.'")));
     }
     work_as_owner(dir, Some(&config.storage.state_dir))?;
-    let left = look(dir)?;
+    let left = inspect_node(dir)?;
     if let Some(damage) = left.damage {
         return Err((DAMAGED, format!("the data in {} is damaged: {damage}", dir.display())));
     }
@@ -55,7 +55,7 @@ fn write(config: &Config, identity: Identity) -> Result<(), String> {
     let mut storage = open_storage(config).map_err(|e| chain(&e))?;
     let files = IdentityFiles::in_data_dir(&config.storage.data_dir);
     let material = match files.load().map_err(|e| chain(&e))? {
-        Some(material) => Some(signed(config, &storage, &identity, material)?),
+        Some(material) => Some(reissue_certificate(config, &storage, &identity, material)?),
         // This is a cluster of one without certificates.
         None => None,
     };
@@ -70,7 +70,12 @@ fn write(config: &Config, identity: Identity) -> Result<(), String> {
 }
 
 /// Returns a certificate of this member with its new name.
-fn signed(config: &Config, storage: &Storage, identity: &Identity, before: Material) -> Result<Material, String> {
+fn reissue_certificate(
+    config: &Config,
+    storage: &Storage,
+    identity: &Identity,
+    before: Material,
+) -> Result<Material, String> {
     let view = storage.state.store().view().map_err(|e| chain(&e))?;
     let Some((record, _)) = view.record(KEY.as_bytes()).map_err(|e| chain(&e))? else {
         return Err(
@@ -89,11 +94,11 @@ fn signed(config: &Config, storage: &Storage, identity: &Identity, before: Mater
         );
     };
     let cluster_id = identity.cluster_id;
-    let authority = Ca::unseal(cluster_id, record.active(), key).map_err(|e| chain(&e))?;
-    let (key, csr) = ca::request().map_err(|e| chain(&e))?;
+    let ca = Ca::unseal(cluster_id, record.active(), key).map_err(|e| chain(&e))?;
+    let (key, csr) = ca::new_csr().map_err(|e| chain(&e))?;
     let member = MemberId { cluster_id, node_id: identity.node_id };
-    let term = Term { now_ms: Clock::start().wall().as_millis(), life: config.cluster.certificate_life };
-    let certificate = authority.issue(&csr, &Subject { member, name: identity.name.clone(), hosts: Vec::new() }, term);
+    let term = IssuePeriod { now_ms: Clock::start().wall().as_millis(), lifetime: config.cluster.certificate_life };
+    let certificate = ca.issue(&csr, &Subject { member, name: identity.name.clone(), hosts: Vec::new() }, term);
     let certificate = certificate.map_err(|e| chain(&e))?;
     Ok(Material { chain: vec![certificate], key: key.into(), ..before })
 }

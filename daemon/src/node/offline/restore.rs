@@ -2,13 +2,13 @@
 //!
 //! The cluster keeps its identity and gets a new recovery epoch, so that it refuses nodes of the lost cluster if they return.
 
-use super::archive::{of, open};
+use super::archive::{archive_failure, open};
 use super::owner::work_as_owner;
-use super::{FAILED, Found, PRECONDITION, epoch_after, failed, open_storage};
-use crate::backup::{EphemeralKeys, ForwardError, Forwarded, Header, carry_forward, leap};
+use super::{CommandResult, FAILED, PRECONDITION, epoch_after, failed, open_storage};
+use crate::backup::{CarryOutcome, EphemeralKeys, ForwardError, Header, carry_forward, leap_index};
 use crate::clock::Clock;
 use crate::cluster::audit::{event, origin};
-use crate::cluster::datacenter::ToldDatacenter;
+use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::take_over::{Fork, FormerMember, TakeOver};
 use crate::config::Config;
 use crate::durable;
@@ -24,7 +24,7 @@ use std::path::Path;
 
 /// The reason why the restored state was discarded.
 #[derive(Debug, thiserror::Error)]
-enum KeepError {
+enum InstallError {
     #[error("carry the restored state forward")]
     Forward(#[from] ForwardError),
     #[error("open the storage")]
@@ -33,13 +33,13 @@ enum KeepError {
     Begin(#[from] io::Error),
 }
 
-pub(super) fn restore(config: &Config, path: &Path) -> Found<OfflineRestoreResponse> {
+pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRestoreResponse> {
     let data_dir = &config.storage.data_dir;
     let refused = |why: String| (PRECONDITION, format!("{why}; nothing was changed"));
     if data_dir.join("raft").exists() || data_dir.join("snap").exists() {
         return Err(refused(format!("{} already contains the data of a node: move it away first", data_dir.display())));
     }
-    if config.cluster.is_entered() {
+    if config.cluster.uses_init_or_join() {
         let why = "the certificate authority of this cluster was lost with its hosts: form a new cluster with \
                    `konsulctl cluster init`, then run `konsulctl snapshot restore --allow-cluster-change`";
         return Err(refused(why.to_owned()));
@@ -48,14 +48,14 @@ pub(super) fn restore(config: &Config, path: &Path) -> Found<OfflineRestoreRespo
     let mut archive = open(path)?;
     work_as_owner(data_dir, Some(&config.storage.state_dir))?;
     durable::create_dir_all(data_dir).map_err(|error| failed(format!("make {}", data_dir.display()), &error))?;
-    let restored = archive.restore_on_trial(data_dir, u64::MAX).map_err(|error| of(path, &error))?;
+    let restored = archive.test_restore(data_dir, u64::MAX).map_err(|error| archive_failure(path, &error))?;
     let header = &archive.header;
-    let first = leap(header.last.index);
-    let tokens = tokens_of(restored.store()).map_err(|error| failed("count access tokens".to_owned(), &error))?;
-    let keys = keys_of(restored.store()).map_err(|error| failed("count keys".to_owned(), &error))?;
+    let first = leap_index(header.last.index);
+    let tokens = count_tokens(restored.store()).map_err(|error| failed("count access tokens".to_owned(), &error))?;
+    let keys = count_keys(restored.store()).map_err(|error| failed("count keys".to_owned(), &error))?;
     let name = config.node.name.clone();
     let epoch = begin_epoch(data_dir, header, &name)?;
-    let datacenter = adopt_datacenter(config, ToldDatacenter(archive.datacenter.clone()))?;
+    let datacenter = adopt_datacenter(config, ReportedDatacenter(archive.datacenter.clone()))?;
     let (what, from) =
         (format!("{keys} keys of archive {}, into an empty host", archive.facts().id), origin("", &name));
     let row = AuditEvent {
@@ -66,7 +66,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> Found<OfflineRestoreRespo
         what: &what,
         outcome: "ok",
     };
-    let kept = carry_forward(restored.store(), first, &name, row).map_err(KeepError::from).and_then(|forwarded| {
+    let kept = carry_forward(restored.store(), first, &name, row).map_err(InstallError::from).and_then(|forwarded| {
         let node_id = forwarded.node_id;
         let info = NodeInfo {
             name: name.clone(),
@@ -84,7 +84,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> Found<OfflineRestoreRespo
         })?;
         Ok(forwarded)
     });
-    let Forwarded { node_id, last } = kept.map_err(|error| {
+    let CarryOutcome { node_id, last } = kept.map_err(|error| {
         let text = format!("{}; remove what is in {} and try again", chain(&error), data_dir.display());
         (FAILED, text)
     })?;
@@ -94,14 +94,14 @@ pub(super) fn restore(config: &Config, path: &Path) -> Found<OfflineRestoreRespo
 }
 
 /// Stores the name in the archive, as a joining server stores that of its cluster. Returns the name that the node will use.
-fn adopt_datacenter(config: &Config, archived: ToldDatacenter) -> Found<String> {
+fn adopt_datacenter(config: &Config, archived: ReportedDatacenter) -> CommandResult<String> {
     datacenter::store(config, &archived).map_err(|error| (FAILED, chain(&error)))?;
     let adopted = archived.0.filter(|_| config.cluster.datacenter.is_none());
     Ok(adopted.unwrap_or_else(|| config.http.datacenter.clone()))
 }
 
 /// Describes the restore as a recovery, so that the node notices if the other members still run. Returns the new epoch.
-fn begin_epoch(data_dir: &Path, header: &Header, name: &str) -> Found<u32> {
+fn begin_epoch(data_dir: &Path, header: &Header, name: &str) -> CommandResult<u32> {
     let take_over = TakeOver {
         epoch: epoch_after(header.epoch)?,
         time_ms: Clock::start().wall().as_millis(),
@@ -113,13 +113,13 @@ fn begin_epoch(data_dir: &Path, header: &Header, name: &str) -> Found<u32> {
 }
 
 /// Returns the number of keys to restore.
-fn keys_of(store: &Store) -> Result<u64, StateError> {
+fn count_keys(store: &Store) -> Result<u64, StateError> {
     let view = store.view()?;
     Ok(view.key_count()?.saturating_sub(EphemeralKeys::of(&view)?.count()))
 }
 
 /// Returns the number of access tokens.
-fn tokens_of(store: &Store) -> Result<u64, StateError> {
+fn count_tokens(store: &Store) -> Result<u64, StateError> {
     let view = store.view()?;
     let tokens = view.acl_tokens()?.iter().filter(|row| row.value.accessor != ANONYMOUS).count();
     Ok(to_u64(tokens))

@@ -1,6 +1,6 @@
 //! The copy of a node's data that a recovery makes before it changes anything.
 
-use super::{Found, PRECONDITION};
+use super::{CommandResult, PRECONDITION};
 use crate::durable;
 use std::fs::{self, File};
 use std::io;
@@ -33,7 +33,7 @@ fn is_purged(file: &Path) -> bool {
 }
 
 /// Copies the data into a subdirectory and flushes it, before anything changes. `number`: counts the recoveries, including this one.
-pub(super) fn back_up(dir: &Path, number: u32) -> Found<PathBuf> {
+pub(super) fn back_up(dir: &Path, number: u32) -> CommandResult<PathBuf> {
     // An interrupted recovery has left its copy. The node may have run since, so that one is neither used nor replaced.
     let mut to = dir.join(format!("before-recovery-e{number}"));
     let mut attempt = 1;

@@ -1,14 +1,14 @@
 //! Asks the other members before a recovery, in the name of this node, whether it runs or not.
 
 use super::owner::work_as_owner;
-use super::{FAILED, Found, PRECONDITION, failed, network_runtime, safety_copy};
+use super::{CommandResult, FAILED, PRECONDITION, failed, network_runtime, safety_copy};
 use crate::cluster::entry::sealing_keys;
 use crate::cluster::identity::IdentityFiles;
 use crate::cluster::take_over::{FormerMember, TakeOver};
 use crate::config::Config;
 use crate::metrics::PeerMetrics;
 use crate::node::build;
-use crate::node::member_reply::ask;
+use crate::node::member_reply::probe;
 use crate::peer::{LocalIdentity, Pool};
 use crate::storage::{self, Identity};
 use crate::telemetry::chain;
@@ -26,13 +26,13 @@ const CREDENTIALS: [&str; 3] = [
 ];
 
 /// Reads the members from standard input.
-pub(super) fn survey(config: Config) -> Found<MemberSurvey> {
+pub(super) fn survey(config: Config) -> CommandResult<MemberSurvey> {
     let members: Vec<ArchivedMember> =
         serde_json::from_reader(io::stdin()).map_err(|error| (FAILED, format!("read the members: {error}")))?;
     let dir = config.storage.data_dir.clone();
     let may_be_entered = config.cluster.peers.is_empty() && config.tls.files.is_none();
     let is_entered = may_be_entered && matches!(IdentityFiles::in_data_dir(&dir).load(), Ok(Some(_)));
-    let config = if is_entered { config.of_entered() } else { config };
+    let config = if is_entered { config.for_joined_node() } else { config };
     let runtime = network_runtime()?;
     let _entered = runtime.enter();
     // Possibly only root can read these files.
@@ -44,21 +44,21 @@ pub(super) fn survey(config: Config) -> Found<MemberSurvey> {
         return Err((PRECONDITION, why));
     };
     // In the new epoch, the request would stop the former members.
-    let (members, asking_epoch) = match unstarted(&dir, &members, epoch) {
+    let (members, asking_epoch) = match pending_take_over(&dir, &members, epoch) {
         Some(TakeOver { fork, former, .. }) => (former.into_iter().map(as_member).collect(), fork.epoch),
         None => (members, epoch),
     };
     let local = LocalIdentity { cluster_id: Some(cluster_id), node_id, name, epoch: asking_epoch };
     let pool = transport.map(|transport| Pool::new(transport, local, PeerMetrics::default(), runtime.handle()));
     let pool = pool.as_ref();
-    let asked = members.into_iter().filter(|member| member.id != node_id).map(|member| async move {
+    let requested = members.into_iter().filter(|member| member.id != node_id).map(|member| async move {
         let reply = match pool {
-            Ok(pool) => ask(pool, &member.rpc).await,
+            Ok(pool) => probe(pool, &member.rpc).await,
             Err(error) => MemberReply::Silent(format!("read the certificates of this node: {}", chain(error))),
         };
         SurveyedMember { name: member.name, voter: member.voter, reply }
     });
-    let members = runtime.block_on(join_all(asked));
+    let members = runtime.block_on(join_all(requested));
     let cluster_id = uuid::Uuid::from_bytes(cluster_id).to_string();
     let missing_bytes =
         safety_copy::missing_bytes(&dir).map_err(|error| failed("measure the log".to_owned(), &error))?;
@@ -67,7 +67,7 @@ pub(super) fn survey(config: Config) -> Found<MemberSurvey> {
 }
 
 /// Returns the take-over that has made this node the only member, unless the node has run since.
-fn unstarted(dir: &Path, members: &[ArchivedMember], epoch: u32) -> Option<TakeOver> {
+fn pending_take_over(dir: &Path, members: &[ArchivedMember], epoch: u32) -> Option<TakeOver> {
     let take_over = TakeOver::load(dir).ok()?.filter(|it| it.epoch == epoch && members.len() == 1)?;
     // This fails while the node runs.
     let last = storage::inspect_node(dir).ok()?.last?;
@@ -78,7 +78,7 @@ fn as_member(FormerMember { name, rpc, .. }: FormerMember) -> ArchivedMember {
     ArchivedMember { id: 0, name, rpc, voter: false }
 }
 
-fn has_sealing_key(config: &Config) -> Found<bool> {
+fn has_sealing_key(config: &Config) -> CommandResult<bool> {
     let file = config.cluster.sealing_key_file.as_deref();
     // The credentials of a service exist only while it runs.
     let is_credential = file.is_some_and(|file| file.starts_with("/run/credentials"));

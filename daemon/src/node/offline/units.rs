@@ -16,16 +16,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 /// The version of systemd for which the shipped units are written.
-const OLDEST: u32 = 252;
+const SYSTEMD_VERSION_MIN: u32 = 252;
 
 /// The directory of the unit's StateDirectory=.
 const DATA_DIR: &str = "/var/lib/konsul";
 /// The file in the data directory of a host that belongs to a cluster without being a member.
-const AGENT: &str = "agent.json";
+const AGENT_FILE: &str = "agent.json";
 
 /// Opens the sandbox as far as usual scripts need it: they run other programs, look for processes of other users, read flags in `/tmp` and
 /// files in `/home`, or compile code as Java does. An empty list resets the restriction of the unit.
-const FOR_SCRIPTS: &str = "NoExecPaths=\nExecPaths=\nProtectProc=default\nPrivateUsers=no\nPrivateTmp=no\n\
+const SCRIPT_SANDBOX: &str = "NoExecPaths=\nExecPaths=\nProtectProc=default\nPrivateUsers=no\nPrivateTmp=no\n\
                            ReadWritePaths=/tmp /var/tmp\nProtectHome=read-only\nMemoryDenyWriteExecute=no\n";
 
 /// The properties of the host that influence the units.
@@ -44,7 +44,7 @@ pub(super) fn run(dir: &Path, args: &Args) -> ExitCode {
     // Every user may read units.
     umask(Mode::WGRP | Mode::WOTH);
     let host = Host {
-        systemd: systemd_version().unwrap_or(OLDEST),
+        systemd: systemd_version().unwrap_or(SYSTEMD_VERSION_MIN),
         encrypted: encrypted_credentials(Path::new("/etc/credstore.encrypted")),
         has_consul: is_enabled(Path::new("/"), "consul.service"),
     };
@@ -68,8 +68,8 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
 
 /// Returns the version of systemd, from a line such as `systemd 252 (252.39-1~deb12u1)`.
 fn systemd_version() -> Option<u32> {
-    let said = Command::new("systemctl").arg("--version").output().ok()?;
-    let text = String::from_utf8_lossy(&said.stdout).into_owned();
+    let message = Command::new("systemctl").arg("--version").output().ok()?;
+    let text = String::from_utf8_lossy(&message.stdout).into_owned();
     text.split_whitespace().nth(1)?.parse().ok()
 }
 
@@ -80,7 +80,7 @@ fn encrypted_credentials(store: &Path) -> Vec<&'static str> {
 /// Returns the path of each drop-in, relative to the directory of units, and its text.
 fn drop_ins(config: Result<&Config, &str>, host: &Host) -> Vec<(String, String)> {
     let of = |unit: &str, text: String| (format!("{unit}.d/50-konsul.conf"), format!("{}{text}", head(config)));
-    let mut service = newer(host.systemd);
+    let mut service = newer_options(host.systemd);
     for name in &host.encrypted {
         // The unit loads the unencrypted credential with the same name. This line replaces it.
         writeln!(service, "LoadCredentialEncrypted={name}").expect("a String takes everything");
@@ -90,7 +90,7 @@ fn drop_ins(config: Result<&Config, &str>, host: &Host) -> Vec<(String, String)>
     let elsewhere: Vec<&Path> =
         dirs.into_iter().map(PathBuf::as_path).filter(|dir| !dir.starts_with(DATA_DIR)).collect();
     if config.agent.scripts != ScriptChecks::Off {
-        service.push_str(FOR_SCRIPTS);
+        service.push_str(SCRIPT_SANDBOX);
     }
     for dir in &elsewhere {
         writeln!(service, "ReadWritePaths={}", quoted(dir)).expect("a String takes everything");
@@ -100,7 +100,7 @@ fn drop_ins(config: Result<&Config, &str>, host: &Host) -> Vec<(String, String)>
     // Consul uses the same port for DNS, and stops if the port is taken.
     let dns = if config.dns.is_listen_default && host.has_consul { &[] } else { config.dns.listen.as_slice() };
     // An agent has no data to save, no other node connects to it, and the members report what fails.
-    let agent = config.storage.data_dir.join(AGENT).display().to_string().replace('%', "%%");
+    let agent = config.storage.data_dir.join(AGENT_FILE).display().to_string().replace('%', "%%");
     let members_only = format!("[Unit]\nConditionPathExists=!{agent}\n");
     let peers = listen(config.peer.listen.as_slice(), &["ListenStream"]);
     vec![
@@ -131,7 +131,7 @@ fn head(config: Result<&Config, &str>) -> String {
 }
 
 /// Returns settings that only newer versions of systemd support.
-fn newer(systemd: u32) -> String {
+fn newer_options(systemd: u32) -> String {
     let mut text = String::new();
     if systemd >= 254 {
         text.push_str("RestartSteps=6\nRestartMaxDelaySec=30s\n");
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn consul_keeps_its_port_for_dns_unless_somebody_gave_it_to_konsul() {
+    fn consul_keeps_the_dns_port_unless_it_is_configured_for_konsul() {
         let host = Host { has_consul: true, ..plain() };
         let left = written(&[], &host);
         assert!(of(&left, "konsul-dns.socket").contains("ConditionPathExists="), "{left:?}");
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn data_elsewhere_is_waited_for_and_may_be_written() {
+    fn a_custom_data_directory_is_awaited_and_writable() {
         let flags = ["--data-dir", "/srv/a b%", "--set", "storage.state_dir=/run/konsuld/state"];
         let service = of(&written(&flags, &plain()), "konsul.service").to_owned();
         assert!(service.contains("RequiresMountsFor=\"/srv/a b%%\"\n"), "{service}");
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_can_be_run_only_if_checks_may_run_them() {
+    fn the_sandbox_allows_execution_only_with_script_checks() {
         let service = |flags: &[&str]| of(&written(flags, &plain()), "konsul.service").to_owned();
         assert!(!service(&[]).contains("ExecPaths"));
         assert!(service(&["--set", "agent.script_checks=files"]).contains("[Service]\nNoExecPaths=\nExecPaths=\n"));
@@ -292,7 +292,7 @@ mod tests {
     fn each_version_of_systemd_gets_only_the_options_that_it_supports() {
         let table = [(252, 0), (253, 0), (254, 2), (256, 2), (257, 3), (260, 3)];
         for (systemd, lines) in table {
-            assert_eq!(newer(systemd).lines().count(), lines, "{systemd}");
+            assert_eq!(newer_options(systemd).lines().count(), lines, "{systemd}");
         }
     }
 

@@ -11,17 +11,17 @@ use std::time::Duration;
 /// Address of the metadata service on every EC2 instance.
 const METADATA: &str = "http://169.254.169.254";
 /// Time limit for the metadata service. On EC2 it answers quickly, elsewhere not at all.
-const METADATA_WAIT: Duration = Duration::from_secs(2);
+const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 const TOKEN_SECONDS: &str = "60";
 
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cluster::discovery) enum CredentialsError {
     #[error("only one of AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY is set; set both")]
-    Half,
+    Incomplete,
     #[error(
         "the instance metadata did not answer; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the instance a role"
     )]
-    Silent,
+    Timeout,
     #[error("ask the instance metadata; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the instance a role")]
     Http(#[source] FetchError),
     #[error("the instance metadata answered {path} with {status}; does the instance have a role?")]
@@ -52,8 +52,8 @@ impl Sources<'_> {
             (Some(access_key_id), Some(secret_access_key)) => {
                 Ok(Credentials { access_key_id, secret_access_key, session_token })
             }
-            (None, None) => self.of_role().await,
-            (Some(_), None) | (None, Some(_)) => Err(CredentialsError::Half),
+            (None, None) => self.role_credentials().await,
+            (Some(_), None) | (None, Some(_)) => Err(CredentialsError::Incomplete),
         }
     }
 
@@ -65,7 +65,7 @@ impl Sources<'_> {
         }
     }
 
-    async fn of_role(&self) -> Result<Credentials, CredentialsError> {
+    async fn role_credentials(&self) -> Result<Credentials, CredentialsError> {
         const ROLES: &str = "/latest/meta-data/iam/security-credentials/";
         let token = self.token().await?;
         let roles = self.metadata(ROLES, &token).await?;
@@ -97,8 +97,8 @@ impl Sources<'_> {
         let url = format!("{}{path}", service.trim_end_matches('/'));
         let request = Request { method, url, headers: vec![header], body: Bytes::new() };
         let reply =
-            tokio::time::timeout(METADATA_WAIT, fetch::send(request, ServerTrust::System, BODY_BYTES_MAX)).await;
-        let reply = reply.map_err(|_elapsed| CredentialsError::Silent)?.map_err(CredentialsError::Http)?;
+            tokio::time::timeout(METADATA_TIMEOUT, fetch::send(request, ServerTrust::System, BODY_BYTES_MAX)).await;
+        let reply = reply.map_err(|_elapsed| CredentialsError::Timeout)?.map_err(CredentialsError::Http)?;
         if reply.status != 200 {
             return Err(CredentialsError::Status { path: path.to_owned(), status: reply.status });
         }
@@ -147,9 +147,9 @@ mod tests {
                 "get /latest/meta-data/placement/region http/1.1" if with_token => (200, "eu-central-1"),
                 _ => (401, "no"),
             };
-            let answer =
+            let response =
                 format!("HTTP/1.1 {status} x\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len());
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
         }
     }
 
@@ -158,7 +158,7 @@ mod tests {
         let set = [("AWS_ACCESS_KEY_ID", "A0"), ("AWS_SECRET_ACCESS_KEY", "S0"), ("AWS_SESSION_TOKEN", "T0")];
         assert_eq!(keys(&environment(&set)).await.unwrap(), ["A0", "S0", "T0"]);
         let half = keys(&environment(&set[..1])).await;
-        assert!(matches!(half, Err(CredentialsError::Half)), "{half:?}");
+        assert!(matches!(half, Err(CredentialsError::Incomplete)), "{half:?}");
     }
 
     #[tokio::test]

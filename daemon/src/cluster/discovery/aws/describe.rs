@@ -9,7 +9,7 @@ use std::net::IpAddr;
 pub(super) struct Page {
     pub(super) addresses: Vec<IpAddr>,
     /// Messages about instances without an address.
-    pub(super) wrong: Vec<String>,
+    pub(super) warnings: Vec<String>,
     /// Token for the next page, if there is one.
     pub(super) next: Option<String>,
 }
@@ -27,10 +27,10 @@ pub(in crate::cluster::discovery) enum DescribeError {
 }
 
 /// Characters to escape in a form: all but letters, digits and the four that EC2 leaves unescaped.
-const FORM: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const FORM_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 #[derive(Deserialize)]
-struct Answer {
+struct DescribeResponse {
     #[serde(rename = "reservationSet", default)]
     reservations: Items<Reservation>,
     #[serde(rename = "nextToken")]
@@ -89,7 +89,7 @@ pub(super) fn endpoint(region: &str) -> String {
 }
 
 /// Returns the request for running instances with this tag. `next` is the token of a further page.
-pub(super) fn question(tag_key: &str, tag_value: Option<&str>, next: Option<&str>) -> String {
+pub(super) fn request_form(tag_key: &str, tag_value: Option<&str>, next: Option<&str>) -> String {
     let tag = tag_value.map_or_else(
         || ("tag-key".to_owned(), tag_key.to_owned()),
         |value| (format!("tag:{tag_key}"), value.to_owned()),
@@ -104,27 +104,29 @@ pub(super) fn question(tag_key: &str, tag_value: Option<&str>, next: Option<&str
         ("MaxResults", "1000".to_owned()),
     ];
     fields.extend(next.map(|next| ("NextToken", next.to_owned())));
-    let pair = |(name, value): &(&str, String)| format!("{name}={}", utf8_percent_encode(value, FORM));
+    let pair = |(name, value): &(&str, String)| format!("{name}={}", utf8_percent_encode(value, FORM_ESCAPES));
     fields.iter().map(pair).collect::<Vec<_>>().join("&")
 }
 
 /// Parses one page.
-pub(super) fn answer(body: &[u8]) -> Result<Page, DescribeError> {
+pub(super) fn parse_page(body: &[u8]) -> Result<Page, DescribeError> {
     let text = std::str::from_utf8(body).map_err(DescribeError::NoText)?;
-    let read: Answer = quick_xml::de::from_str(text).map_err(|source| DescribeError::Unreadable(Box::new(source)))?;
-    let mut page = Page { addresses: Vec::new(), wrong: Vec::new(), next: read.next.filter(|next| !next.is_empty()) };
+    let read: DescribeResponse =
+        quick_xml::de::from_str(text).map_err(|source| DescribeError::Unreadable(Box::new(source)))?;
+    let mut page =
+        Page { addresses: Vec::new(), warnings: Vec::new(), next: read.next.filter(|next| !next.is_empty()) };
     for instance in read.reservations.items.into_iter().flat_map(|reservation| reservation.instances.items) {
         let mut known = [&instance.private_ip_address, &instance.ipv6_address].into_iter().flatten();
         match known.find_map(|address| address.parse().ok()) {
             Some(address) => page.addresses.push(address),
-            None => page.wrong.push(format!("the instance {} has no private address", instance.instance_id)),
+            None => page.warnings.push(format!("the instance {} has no private address", instance.instance_id)),
         }
     }
     Ok(page)
 }
 
 /// Parses the error of a refused request.
-pub(super) fn refusal(status: u16, body: &[u8]) -> DescribeError {
+pub(super) fn parse_error(status: u16, body: &[u8]) -> DescribeError {
     let read = std::str::from_utf8(body).ok().and_then(|text| quick_xml::de::from_str::<Refusal>(text).ok());
     match read.and_then(|refusal| refusal.errors.errors.into_iter().next()) {
         Some(RefusalError { code, message }) => DescribeError::Refused { status, code, message },
@@ -137,7 +139,7 @@ mod tests {
     use super::*;
 
     /// Shortened example from EC2's documentation of DescribeInstances.
-    const ANSWER: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
+    const RESPONSE: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
 <DescribeInstancesResponse xmlns="http://ec2.amazonaws.com/doc/2016-11-15/">
     <requestId>8f7724cf-496f-496e-8fe3-example</requestId>
     <reservationSet>
@@ -169,18 +171,18 @@ mod tests {
     fn an_answer_gives_the_private_address_of_each_instance() {
         let expected = Page {
             addresses: vec!["192.168.1.88".parse().unwrap(), "fd00::2".parse().unwrap()],
-            wrong: vec!["the instance i-3 has no private address".into()],
+            warnings: vec!["the instance i-3 has no private address".into()],
             next: Some("more".into()),
         };
-        assert_eq!(answer(ANSWER.as_bytes()).unwrap(), expected);
+        assert_eq!(parse_page(RESPONSE.as_bytes()).unwrap(), expected);
     }
 
     #[test]
-    fn no_instances_are_an_answer_and_nonsense_is_none() {
+    fn an_empty_list_is_valid_and_garbage_is_an_error() {
         let none = r#"<DescribeInstancesResponse><reservationSet/></DescribeInstancesResponse>"#;
-        assert_eq!(answer(none.as_bytes()).unwrap().addresses, [] as [IpAddr; 0]);
+        assert_eq!(parse_page(none.as_bytes()).unwrap().addresses, [] as [IpAddr; 0]);
         for bad in [&b"\xff\xfe"[..], b"", b"<a", b"<html><p>busy</html>"] {
-            assert!(answer(bad).is_err(), "{bad:?}");
+            assert!(parse_page(bad).is_err(), "{bad:?}");
         }
     }
 
@@ -188,17 +190,17 @@ mod tests {
     fn a_refusal_contains_the_text_of_ec2() {
         let body = br#"<Response><Errors><Error><Code>UnauthorizedOperation</Code><Message>You are not authorized.</Message></Error></Errors><RequestID>x</RequestID></Response>"#;
         assert_eq!(
-            refusal(403, body).to_string(),
+            parse_error(403, body).to_string(),
             "EC2 refused with 403 UnauthorizedOperation: You are not authorized."
         );
-        assert_eq!(refusal(502, b"bad gateway").to_string(), "EC2 answered with 502 and an unreadable body");
+        assert_eq!(parse_error(502, b"bad gateway").to_string(), "EC2 answered with 502 and an unreadable body");
     }
 
     #[test]
-    fn questions_are_forms() {
-        let with_value = question("konsul/role", Some("a b"), None);
+    fn requests_are_form_encoded() {
+        let with_value = request_form("konsul/role", Some("a b"), None);
         assert!(with_value.contains("Filter.1.Name=tag%3Akonsul%2Frole&Filter.1.Value.1=a%20b&"), "{with_value}");
-        let any_value = question("konsul", None, Some("p2="));
+        let any_value = request_form("konsul", None, Some("p2="));
         assert!(any_value.contains("Filter.1.Name=tag-key&Filter.1.Value.1=konsul&"), "{any_value}");
         assert!(any_value.ends_with("&NextToken=p2%3D"), "{any_value}");
     }

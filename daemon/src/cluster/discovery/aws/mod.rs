@@ -8,7 +8,7 @@ mod describe;
 mod sign;
 
 use super::AwsConfig;
-use super::track::Answer;
+use super::method_state::DiscoveryResult;
 use crate::clock::Clock;
 use crate::fetch::{self, FetchError, Reply};
 use crate::tls::ServerTrust;
@@ -19,7 +19,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// How long a response is used. Instances come and go, and EC2 limits the rate of requests.
-const HOLDS: Duration = Duration::from_secs(60);
+const RESULT_TTL: Duration = Duration::from_secs(60);
 /// Number of pages that are read at most, each with up to a thousand instances.
 const PAGES_MAX: usize = 20;
 /// Longest response. A thousand instances are about 5 MB.
@@ -50,7 +50,7 @@ impl Aws {
         Aws { config, clock }
     }
 
-    pub(super) async fn ask(&self) -> Result<Answer, AwsError> {
+    pub(super) async fn discover(&self) -> Result<DiscoveryResult, AwsError> {
         let sources = Sources(&self.config.environment);
         let region = match &self.config.region {
             Some(region) => region.clone(),
@@ -58,27 +58,31 @@ impl Aws {
         };
         let endpoint = self.config.endpoint.clone().unwrap_or_else(|| describe::endpoint(&region));
         let credentials = sources.credentials().await.map_err(AwsError::Credentials)?;
-        let mut answer = Answer { points: Vec::new(), ttl: HOLDS, wrong: Vec::new() };
+        let mut response = DiscoveryResult { points: Vec::new(), ttl: RESULT_TTL, warnings: Vec::new() };
         let mut next = None;
         for _ in 0..PAGES_MAX {
-            let body = describe::question(&self.config.tag_key, self.config.tag_value.as_deref(), next.as_deref());
+            let body = describe::request_form(&self.config.tag_key, self.config.tag_value.as_deref(), next.as_deref());
             let request = signed(&endpoint, &region, &credentials, body, self.clock.wall().as_millis());
             let reply = fetch::send(request, ServerTrust::System, BODY_BYTES_MAX).await.map_err(AwsError::Http)?;
             let page = page(&reply).map_err(AwsError::Describe)?;
             let point = |ip: &IpAddr| SocketAddr::new(*ip, self.config.port).to_string();
-            answer.points.extend(page.addresses.iter().map(point));
-            answer.wrong.extend(page.wrong);
+            response.points.extend(page.addresses.iter().map(point));
+            response.warnings.extend(page.warnings);
             next = page.next;
             if next.is_none() {
                 break;
             }
         }
         // EC2 guarantees no order, so the addresses are sorted to stay in the same one.
-        answer.points.sort();
-        Ok(answer)
+        response.points.sort();
+        Ok(response)
     }
 }
 
 fn page(reply: &Reply) -> Result<Page, DescribeError> {
-    if reply.status == 200 { describe::answer(&reply.body) } else { Err(describe::refusal(reply.status, &reply.body)) }
+    if reply.status == 200 {
+        describe::parse_page(&reply.body)
+    } else {
+        Err(describe::parse_error(reply.status, &reply.body))
+    }
 }

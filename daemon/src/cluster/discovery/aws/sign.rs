@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn a_signature_equals_that_of_the_client_of_aws() {
-        let form = describe::question("konsul", Some("prod"), None);
+        let form = describe::request_form("konsul", Some("prod"), None);
         for endpoint in ["https://ec2.eu-west-1.amazonaws.com", "https://ec2.eu-west-1.amazonaws.com/"] {
             let request = signed(endpoint, "eu-west-1", &credentials(None), form.clone(), 1_700_000_000_999);
             assert_eq!(request.url, "https://ec2.eu-west-1.amazonaws.com/");

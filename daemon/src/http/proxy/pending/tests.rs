@@ -4,14 +4,14 @@ use super::*;
 use konsul_state::CheckStatus;
 use std::os::unix::fs::PermissionsExt;
 
-fn requested(client: &str, path: &str, body: &str) -> PendingChange {
-    let change = Change::requested(&format!("/v1/agent/{path}").parse().unwrap(), body.as_bytes());
+fn pending_change(client: &str, path: &str, body: &str) -> PendingChange {
+    let change = Change::from_request(&format!("/v1/agent/{path}").parse().unwrap(), body.as_bytes());
     let change = change.unwrap_or_else(|_| panic!("{path} {body}")).pop().unwrap();
     PendingChange { change, token: Some(client.to_owned()), is_local: false, is_judged: true }
 }
 
 /// Describes a change in the words of the table below.
-fn described(pending: &PendingChange) -> String {
+fn describe(pending: &PendingChange) -> String {
     let name = match &pending.change {
         Change::RegisterService { service, .. } => {
             let checks = service.checks.iter().map(|check| format!("+{}", check.id));
@@ -26,37 +26,37 @@ fn described(pending: &PendingChange) -> String {
 }
 
 /// Reads such a description. Each check `cN` belongs to the service `web`.
-fn read(text: &str) -> PendingChange {
+fn parse_change(text: &str) -> PendingChange {
     let (client, what) = text.split_once('/').unwrap();
     if let Some((check, status)) = what.split_once(':') {
         let verb = if status == "passing" { "pass" } else { "fail" };
-        return requested(client, &format!("check/{verb}/{check}"), "");
+        return pending_change(client, &format!("check/{verb}/{check}"), "");
     }
     if let Some(check) = what.strip_prefix("-+") {
-        return requested(client, &format!("check/deregister/{check}"), "");
+        return pending_change(client, &format!("check/deregister/{check}"), "");
     }
     if let Some(service) = what.strip_prefix('-') {
-        return requested(client, &format!("service/deregister/{service}"), "");
+        return pending_change(client, &format!("service/deregister/{service}"), "");
     }
     if let Some(check) = what.strip_prefix('+') {
         let body = format!(r#"{{"Name":"{check}","ServiceID":"web","TTL":"1m"}}"#);
-        return requested(client, "check/register", &body);
+        return pending_change(client, "check/register", &body);
     }
     let mut parts = what.split('+');
     let service = parts.next().unwrap();
     let checks: Vec<String> = parts.map(|check| format!(r#"{{"CheckID":"{check}","TTL":"1m"}}"#)).collect();
     let body = format!(r#"{{"Name":"{service}","Checks":[{}]}}"#, checks.join(","));
-    requested(client, "service/register", &body)
+    pending_change(client, "service/register", &body)
 }
 
-fn listed(changes: &[&str]) -> Vec<PendingChange> {
+fn queue_of(changes: &[&str]) -> Vec<PendingChange> {
     let mut list = Vec::new();
-    changes.iter().for_each(|change| put(&mut list, read(change)));
+    changes.iter().for_each(|change| put(&mut list, parse_change(change)));
     list
 }
 
 #[test]
-fn a_list_has_the_same_result_as_all_changes_in_their_order() {
+fn the_compacted_queue_has_the_same_result_as_all_changes_in_order() {
     let table: [(&[&str], &[&str]); 16] = [
         (&["a/web", "a/db", "a/web"], &["a/web", "a/db"]),
         (&["a/web", "a/db", "a/-web"], &["a/db", "a/-web"]),
@@ -80,30 +80,31 @@ fn a_list_has_the_same_result_as_all_changes_in_their_order() {
         (&["a/web", "b/web", "a/web"], &["b/web", "a/web"]),
     ];
     for (changes, expected) in table {
-        let found: Vec<String> = listed(changes).iter().map(described).collect();
+        let found: Vec<String> = queue_of(changes).iter().map(describe).collect();
         assert_eq!(found, expected, "{changes:?}");
     }
 }
 
 #[test]
 fn a_new_registration_decides_the_status_only_if_it_names_one() {
-    let critical = || requested("a", "check/register", r#"{"Name":"c1","TTL":"1m","Status":"critical"}"#);
-    let mut changes = listed(&["a/+c1", "a/c1:passing"]);
+    let critical = || pending_change("a", "check/register", r#"{"Name":"c1","TTL":"1m","Status":"critical"}"#);
+    let mut changes = queue_of(&["a/+c1", "a/c1:passing"]);
     put(&mut changes, critical());
-    assert_eq!(changes.iter().map(described).collect::<Vec<_>>(), ["a/+c1"]);
-    put(&mut changes, read("a/+c1"));
+    assert_eq!(changes.iter().map(describe).collect::<Vec<_>>(), ["a/+c1"]);
+    put(&mut changes, parse_change("a/+c1"));
     let Change::RegisterCheck(check) = &changes[0].change else { panic!("no check") };
     assert_eq!(check.status, Some(CheckStatus::Critical));
 }
 
 #[test]
 fn only_changes_whose_order_does_not_matter_are_made_together() {
-    let count = |changes: &[&str]| independent(&changes.iter().map(|text| read(text)).collect::<Vec<_>>()).len();
+    let count =
+        |changes: &[&str]| independent_prefix(&changes.iter().map(|text| parse_change(text)).collect::<Vec<_>>()).len();
     assert_eq!(count(&["a/web", "a/db", "a/cache+c1", "a/c2:passing", "a/+c3"]), 4);
     assert_eq!(count(&["a/web+c1", "a/db+c1"]), 1);
     assert_eq!(count(&["a/web+c1+c1"]), 1);
     let many: Vec<String> = (0..1_000).map(|n| format!("a/c{n}:passing")).collect();
-    assert_eq!(count(&many.iter().map(String::as_str).collect::<Vec<_>>()), TOGETHER);
+    assert_eq!(count(&many.iter().map(String::as_str).collect::<Vec<_>>()), CONCURRENT_CHANGES_MAX);
 }
 
 #[tokio::test]
@@ -112,18 +113,18 @@ async fn changes_wait_in_a_private_file_until_they_are_made() {
     let path = dir.path().join(FILE);
     let pending = PendingChanges::load(dir.path());
     for change in ["a/web+c1", "a/+c2", "a/c1:passing"] {
-        pending.add(vec![read(change)]).await.unwrap();
+        pending.add(vec![parse_change(change)]).await.unwrap();
     }
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     let pending = PendingChanges::load(dir.path());
-    let first = pending.first().await;
-    assert_eq!(first.iter().map(described).collect::<Vec<_>>(), ["a/web+c1"]);
+    let first = pending.next_batch().await;
+    assert_eq!(first.iter().map(describe).collect::<Vec<_>>(), ["a/web+c1"]);
     // The client wants something else before the first registration was made.
-    pending.add(vec![read("a/web+c1+c3")]).await.unwrap();
+    pending.add(vec![parse_change("a/web+c1+c3")]).await.unwrap();
     pending.finish(first).await;
     let pending = PendingChanges::load(dir.path());
     let changes = pending.0.changes.borrow().clone();
-    assert_eq!(changes.iter().map(described).collect::<Vec<_>>(), ["a/web+c1+c3", "a/+c2", "a/c1:passing"]);
+    assert_eq!(changes.iter().map(describe).collect::<Vec<_>>(), ["a/web+c1+c3", "a/+c2", "a/c1:passing"]);
     pending.finish(changes).await;
     assert!(pending.is_empty() && !path.exists());
 }
@@ -150,40 +151,40 @@ fn the_requests_that_version_0_2_0_stored_are_read() {
     ]);
     std::fs::write(dir.path().join(FILE), stored.to_string()).unwrap();
     let changes = PendingChanges::load(dir.path()).0.changes.borrow().clone();
-    assert_eq!(changes.iter().map(described).collect::<Vec<_>>(), ["a/web+c1", "a/db", "a/c1:passing", "a/-+c2"]);
+    assert_eq!(changes.iter().map(describe).collect::<Vec<_>>(), ["a/web+c1", "a/db", "a/c1:passing", "a/-+c2"]);
     assert!(matches!(&changes[2].change, Change::Report { output, .. } if output == "fine"));
 }
 
 #[tokio::test]
-async fn one_client_does_not_take_the_places_of_the_others() {
+async fn one_client_cannot_fill_the_queue() {
     let dir = tempfile::tempdir().unwrap();
     let pending = PendingChanges::load(dir.path());
     let filled = |client: &str, is_judged| -> Vec<PendingChange> {
-        let change = |n| PendingChange { is_judged, ..read(&format!("{client}/-x{n}")) };
+        let change = |n| PendingChange { is_judged, ..parse_change(&format!("{client}/-x{n}")) };
         (0..COUNT_MAX / 2).map(change).collect()
     };
     pending.add(filled("a", false)).await.unwrap();
     // Tokens that this host does not know share the quota of one client.
     for (client, is_judged, has_place) in [("b", false, false), ("b", true, true)] {
-        let added = pending.add(vec![PendingChange { is_judged, ..read(&format!("{client}/web")) }]).await;
+        let added = pending.add(vec![PendingChange { is_judged, ..parse_change(&format!("{client}/web")) }]).await;
         assert_eq!(added.is_ok(), has_place, "{client} {is_judged}");
     }
     let error = pending.add(filled("b", true)).await.unwrap_err();
     assert!(error.to_string().contains("1000 changes"), "{error}");
     let report = format!(r#"{{"Status":"passing","Output":"{}"}}"#, "x".repeat(BYTES_MAX / 2));
-    let large = requested("c", "check/update/c1", &report);
-    assert!(matches!(pending.add(vec![large]).await, Err(NotStored::TooLarge)));
+    let large = pending_change("c", "check/update/c1", &report);
+    assert!(matches!(pending.add(vec![large]).await, Err(EnqueueError::TooLarge)));
 }
 
 #[tokio::test]
 async fn a_copy_of_a_host_keeps_only_its_own_changes() {
     let dir = tempfile::tempdir().unwrap();
-    PendingChanges::load(dir.path()).add(vec![read("a/of-first-host")]).await.unwrap();
+    PendingChanges::load(dir.path()).add(vec![parse_change("a/of-first-host")]).await.unwrap();
     let pending = PendingChanges::load(dir.path());
-    pending.add(vec![read("a/web")]).await.unwrap();
-    pending.forget_copied().unwrap();
-    let left = PendingChanges::load(dir.path()).first().await;
-    assert_eq!(left.iter().map(described).collect::<Vec<_>>(), ["a/web"]);
+    pending.add(vec![parse_change("a/web")]).await.unwrap();
+    pending.discard_cloned().unwrap();
+    let left = PendingChanges::load(dir.path()).next_batch().await;
+    assert_eq!(left.iter().map(describe).collect::<Vec<_>>(), ["a/web"]);
 }
 
 #[tokio::test]
@@ -191,7 +192,7 @@ async fn a_damaged_file_is_moved_aside() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join(FILE), "[{").unwrap();
     assert!(PendingChanges::load(dir.path()).is_empty());
-    assert_eq!(std::fs::read(dir.path().join(DAMAGED)).unwrap(), b"[{");
+    assert_eq!(std::fs::read(dir.path().join(DAMAGED_FILE)).unwrap(), b"[{");
 }
 
 #[tokio::test]
@@ -199,17 +200,20 @@ async fn a_removed_host_keeps_no_changes_and_stores_no_others() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join(FILE), "[{").unwrap();
     let pending = PendingChanges::load(dir.path());
-    pending.add(vec![read("a/web")]).await.unwrap();
+    pending.add(vec![parse_change("a/web")]).await.unwrap();
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
     pending.delete().unwrap();
-    assert!(matches!(pending.add(vec![read("a/db")]).await, Err(NotStored::Ended)));
+    assert!(matches!(pending.add(vec![parse_change("a/db")]).await, Err(EnqueueError::HostRemoved)));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
 #[tokio::test]
 async fn reports_from_before_a_reboot_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
-    PendingChanges::load(dir.path()).add(vec![read("a/web+c1"), read("a/c1:passing")]).await.unwrap();
-    PendingChanges::load(dir.path()).forget_reports();
-    assert_eq!(PendingChanges::load(dir.path()).0.loaded.iter().map(described).collect::<Vec<_>>(), ["a/web+c1"]);
+    PendingChanges::load(dir.path()).add(vec![parse_change("a/web+c1"), parse_change("a/c1:passing")]).await.unwrap();
+    PendingChanges::load(dir.path()).discard_reports();
+    assert_eq!(
+        PendingChanges::load(dir.path()).0.loaded_at_start.iter().map(describe).collect::<Vec<_>>(),
+        ["a/web+c1"]
+    );
 }

@@ -15,7 +15,7 @@ const VALUE_BYTES: usize = 48 << 10;
 pub(crate) enum Part {
     /// Text that is written unchanged.
     Text(Vec<u8>),
-    /// An element that is already encoded, with its own text instead of that of `around`. If it is empty, nothing is written.
+    /// An element that is already encoded, with its own text instead of that of `element_wrapper`. If it is empty, nothing is written.
     Element(Vec<u8>),
     /// The entry with this key, if it exists.
     Entry(Vec<u8>),
@@ -30,7 +30,7 @@ pub(crate) enum Part {
 pub(crate) struct Document {
     pub(crate) parts: Vec<Part>,
     /// The text before and after each element.
-    pub(crate) around: [&'static str; 2],
+    pub(crate) element_wrapper: [&'static str; 2],
     /// Whether the JSON is indented (`?pretty`).
     pub(crate) pretty: bool,
     /// Leaves out the keys that the client may not read.
@@ -44,16 +44,16 @@ pub(super) struct DocumentPosition {
     pub(super) piece: u64,
     part: usize,
     /// The last key of this part that was written.
-    after: Option<Vec<u8>>,
+    last_key: Option<Vec<u8>>,
     /// The position in the value of that key up to which the value is written.
-    value_at: Option<usize>,
+    value_offset: Option<usize>,
     has_elements: bool,
     indenter: Indenter,
 }
 
 impl Document {
     /// Returns whether the client may read everything that the lists of keys can contain.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_unfiltered(&self) -> bool {
         self.parts.iter().all(|part| match part {
             Part::Entries { prefix } | Part::Keys { prefix, .. } => self.guard.shows_tree(prefix),
             Part::Text(_) | Part::Element(_) | Part::Entry(_) => true,
@@ -61,24 +61,24 @@ impl Document {
     }
 
     /// Returns the next piece, or `None` after the last one.
-    pub(super) fn next(&self, view: &View, place: &mut DocumentPosition) -> Result<Option<Vec<u8>>, StateError> {
-        if place.part == self.parts.len() {
+    pub(super) fn next(&self, view: &View, position: &mut DocumentPosition) -> Result<Option<Vec<u8>>, StateError> {
+        if position.part == self.parts.len() {
             return Ok(None);
         }
         let mut out = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 4);
         while out.len() < PIECE_BYTES
-            && let Some(part) = self.parts.get(place.part)
+            && let Some(part) = self.parts.get(position.part)
         {
-            if self.write(part, view, place, &mut out)?.is_continue() {
-                place.part += 1;
-                place.after = None;
+            if self.write(part, view, position, &mut out)?.is_continue() {
+                position.part += 1;
+                position.last_key = None;
             }
         }
-        place.piece += 1;
+        position.piece += 1;
         if self.pretty {
             let mut pretty = Vec::with_capacity(out.len() * 2);
-            place.indenter.add(&mut pretty, &out);
-            if place.part == self.parts.len() {
+            position.indenter.add(&mut pretty, &out);
+            if position.part == self.parts.len() {
                 pretty.push(b'\n');
             }
             out = pretty;
@@ -91,37 +91,37 @@ impl Document {
         &self,
         part: &Part,
         view: &View,
-        place: &mut DocumentPosition,
+        position: &mut DocumentPosition,
         out: &mut Vec<u8>,
     ) -> Result<ControlFlow<()>, StateError> {
         match part {
             Part::Text(text) => out.extend_from_slice(text),
             Part::Element(text) if text.is_empty() => {}
             Part::Element(text) => {
-                Document::separate(place, out);
+                Document::write_comma(position, out);
                 out.extend_from_slice(text);
             }
             Part::Entry(key) => {
                 if let (Some(entry), _) = view.kv_get(key)?
                     && self.guard.shows_key(key)
                 {
-                    return Ok(self.entry(&entry, place, out));
+                    return Ok(self.entry(&entry, position, out));
                 }
             }
-            Part::Entries { prefix } => return self.entries(prefix, view, place, out),
+            Part::Entries { prefix } => return self.entries(prefix, view, position, out),
             Part::Keys { prefix, separator } => {
-                let (after, mut last) = (place.after.take(), None);
+                let (after, mut last) = (position.last_key.take(), None);
                 let walked = view.kv_keys_after(prefix, separator, after.as_deref(), |key| {
                     last = Some(key);
                     if !self.guard.shows_key(key) {
                         return ControlFlow::Continue(());
                     }
-                    self.begin_element(place, out);
+                    self.begin_element(position, out);
                     json::string(out, key);
-                    out.extend_from_slice(self.around[1].as_bytes());
+                    out.extend_from_slice(self.element_wrapper[1].as_bytes());
                     if out.len() < PIECE_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 })?;
-                place.after = last.map(<[u8]>::to_vec);
+                position.last_key = last.map(<[u8]>::to_vec);
                 return Ok(walked);
             }
         }
@@ -132,15 +132,15 @@ impl Document {
         &self,
         prefix: &[u8],
         view: &View,
-        place: &mut DocumentPosition,
+        position: &mut DocumentPosition,
         out: &mut Vec<u8>,
     ) -> Result<ControlFlow<()>, StateError> {
-        let after = place.after.take();
-        if let Some(key) = after.as_deref().filter(|_| place.value_at.is_some())
+        let after = position.last_key.take();
+        if let Some(key) = after.as_deref().filter(|_| position.value_offset.is_some())
             && let (Some(entry), _) = view.kv_get(key)?
-            && self.entry(&entry, place, out).is_break()
+            && self.entry(&entry, position, out).is_break()
         {
-            place.after = after;
+            position.last_key = after;
             return Ok(ControlFlow::Break(()));
         }
         for entry in view.kv_after(prefix, after.as_deref())? {
@@ -148,8 +148,8 @@ impl Document {
             if !self.guard.shows_key(entry.key) {
                 continue;
             }
-            if self.entry(&entry, place, out).is_break() || out.len() >= PIECE_BYTES {
-                place.after = Some(entry.key.to_vec());
+            if self.entry(&entry, position, out).is_break() || out.len() >= PIECE_BYTES {
+                position.last_key = Some(entry.key.to_vec());
                 return Ok(ControlFlow::Break(()));
             }
         }
@@ -157,11 +157,11 @@ impl Document {
     }
 
     /// Writes an entry, or continues it. Interrupts a long value in the middle.
-    fn entry(&self, entry: &Entry<'_>, place: &mut DocumentPosition, out: &mut Vec<u8>) -> ControlFlow<()> {
-        let begin = match place.value_at.take() {
+    fn entry(&self, entry: &Entry<'_>, position: &mut DocumentPosition, out: &mut Vec<u8>) -> ControlFlow<()> {
+        let begin = match position.value_offset.take() {
             Some(at) => at,
             None => {
-                self.begin_element(place, out);
+                self.begin_element(position, out);
                 json::entry_before_value(out, entry);
                 if entry.value.len() <= VALUE_BYTES {
                     json::bytes(out, entry.value);
@@ -175,7 +175,7 @@ impl Document {
         let end = entry.value.len().min(begin + VALUE_BYTES);
         json::base64(out, &entry.value[begin..end]);
         if end < entry.value.len() {
-            place.value_at = Some(end);
+            position.value_offset = Some(end);
             return ControlFlow::Break(());
         }
         out.push(b'"');
@@ -185,17 +185,17 @@ impl Document {
 
     fn end_entry(&self, entry: &Entry<'_>, out: &mut Vec<u8>) {
         json::entry_after_value(out, entry);
-        out.extend_from_slice(self.around[1].as_bytes());
+        out.extend_from_slice(self.element_wrapper[1].as_bytes());
     }
 
-    fn separate(place: &mut DocumentPosition, out: &mut Vec<u8>) {
-        if std::mem::replace(&mut place.has_elements, true) {
+    fn write_comma(position: &mut DocumentPosition, out: &mut Vec<u8>) {
+        if std::mem::replace(&mut position.has_elements, true) {
             out.push(b',');
         }
     }
 
-    fn begin_element(&self, place: &mut DocumentPosition, out: &mut Vec<u8>) {
-        Document::separate(place, out);
-        out.extend_from_slice(self.around[0].as_bytes());
+    fn begin_element(&self, position: &mut DocumentPosition, out: &mut Vec<u8>) {
+        Document::write_comma(position, out);
+        out.extend_from_slice(self.element_wrapper[0].as_bytes());
     }
 }

@@ -30,33 +30,33 @@ mod tests;
 /// for the client.
 const TRANSFER_BYTES: usize = 8 * PIECE_BYTES;
 /// If a client makes its response wait for longer, the rest of the response is written to a file.
-const WAIT_MAX: Duration = Duration::from_secs(5);
+const SPILL_DELAY: Duration = Duration::from_secs(5);
 
 /// Sends large responses. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct LargeAnswers {
+pub(crate) struct LargeResponses {
     pub(crate) workers: Workers,
     limits: LiveLimits,
     spills: Spills,
     /// Owns the tasks that send responses.
     tasks: TaskTracker,
-    cut_off: Counter,
+    truncations: Counter,
 }
 
-impl LargeAnswers {
-    /// `dir` holds the files for slow clients. `cut_off` counts the clients whose response is cut off.
-    pub(crate) fn new(limits: LiveLimits, dir: &Path, tasks: TaskTracker, cut_off: Counter) -> LargeAnswers {
-        LargeAnswers { workers: Workers::start(), limits, spills: Spills::in_dir(dir), tasks, cut_off }
+impl LargeResponses {
+    /// `dir` holds the files for slow clients. `truncations` counts the clients whose response is cut off.
+    pub(crate) fn new(limits: LiveLimits, dir: &Path, tasks: TaskTracker, truncations: Counter) -> LargeResponses {
+        LargeResponses { workers: Workers::start(), limits, spills: Spills::in_dir(dir), tasks, truncations }
     }
 
     /// Returns the body of a response that is produced while it is sent.
-    pub(crate) fn send(&self, moment: Arc<SharedView>, gzip: bool) -> Result<Body, MemoryFull> {
+    pub(crate) fn send(&self, view: Arc<SharedView>, gzip: bool) -> Result<Body, MemoryFull> {
         let share = self.limits.reserve(TRANSFER_BYTES)?;
-        let (workers, spills, cut_off) = (self.workers.clone(), self.spills.clone(), self.cut_off.clone());
-        let transfer = Transfer { workers, spills, wait_max: WAIT_MAX, _share: share, cut_off };
+        let (workers, spills, truncations) = (self.workers.clone(), self.spills.clone(), self.truncations.clone());
+        let transfer = Transfer { workers, spills, wait_max: SPILL_DELAY, _reservation: share, truncations };
         let (sender, receiver) = mpsc::channel(1);
         // The task ends when everything is sent, or when the client has disconnected.
-        drop(self.tasks.spawn(transfer.run(moment, gzip, sender)));
+        drop(self.tasks.spawn(transfer.run(view, gzip, sender)));
         Ok(Body::Stream(receiver))
     }
 }

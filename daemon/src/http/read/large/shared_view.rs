@@ -11,12 +11,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// The number of pieces that are kept for other readers of the same view. Clients that are woken together read at about the same speed.
-const PIECES_KEPT: usize = 4;
+const CACHED_PIECES: usize = 4;
 /// How long a query is throttled, as a multiple of the time that its responses take. So a large list that changes all the time
 /// uses a fifth of one thread, regardless of the number of waiting clients.
-const REST: u32 = 4;
+const THROTTLE_FACTOR: u32 = 4;
 /// The longest throttling delay.
-const REST_MAX: Duration = Duration::from_secs(60);
+const THROTTLE_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// A view, and the document that is written from it.
 pub(crate) struct SharedView {
@@ -39,12 +39,12 @@ struct Piece {
 pub(crate) struct Cost {
     base: Instant,
     /// Nanoseconds since `base`.
-    rest_until: AtomicU64,
+    throttled_until: AtomicU64,
 }
 
 impl Default for Cost {
     fn default() -> Cost {
-        Cost { base: Instant::now(), rest_until: AtomicU64::new(0) }
+        Cost { base: Instant::now(), throttled_until: AtomicU64::new(0) }
     }
 }
 
@@ -53,15 +53,15 @@ impl Cost {
     pub(crate) fn add(&self, spent: Duration) {
         let now = self.base.elapsed();
         let later = |until| {
-            let rest = Duration::from_nanos(until).max(now) + spent.saturating_mul(REST);
-            Some(nanos(rest.min(now + REST_MAX)))
+            let rest = Duration::from_nanos(until).max(now) + spent.saturating_mul(THROTTLE_FACTOR);
+            Some(nanos(rest.min(now + THROTTLE_DELAY_MAX)))
         };
-        let _before = self.rest_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
+        let _before = self.throttled_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
     }
 
     /// Returns the time before which no waiting client gets another response.
-    pub(crate) fn rest_until(&self) -> Instant {
-        self.base + Duration::from_nanos(self.rest_until.load(Ordering::Relaxed))
+    pub(crate) fn throttled_until(&self) -> Instant {
+        self.base + Duration::from_nanos(self.throttled_until.load(Ordering::Relaxed))
     }
 }
 
@@ -83,8 +83,8 @@ impl SharedView {
 
     /// Returns whether elements may be missing because the client lacks permissions. This follows from the permissions alone, because
     /// sending begins before everything is read.
-    pub(crate) fn may_be_shortened(&self) -> bool {
-        !self.document.is_whole()
+    pub(crate) fn may_be_filtered(&self) -> bool {
+        !self.document.is_unfiltered()
     }
 
     /// Returns how long the view has been open. Meanwhile, LMDB cannot reuse the pages that the view sees.
@@ -93,21 +93,21 @@ impl SharedView {
     }
 
     /// Returns the piece at this position and advances the position. Returns `None` after the last piece.
-    pub(super) fn next(&self, place: &mut DocumentPosition) -> Result<Option<Bytes>, StateError> {
-        let known = lock(&self.recent).iter().find(|piece| piece.next.piece == place.piece + 1).cloned();
+    pub(super) fn next(&self, position: &mut DocumentPosition) -> Result<Option<Bytes>, StateError> {
+        let known = lock(&self.recent).iter().find(|piece| piece.next.piece == position.piece + 1).cloned();
         if let Some(piece) = known {
-            *place = piece.next;
+            *position = piece.next;
             return Ok(Some(piece.bytes));
         }
         let began = Instant::now();
-        let written = self.document.next(&lock(&self.view), place)?;
+        let written = self.document.next(&lock(&self.view), position)?;
         self.cost.add(began.elapsed());
         let Some(bytes) = written.map(Bytes::from) else { return Ok(None) };
         let mut recent = lock(&self.recent);
-        if recent.len() == PIECES_KEPT {
+        if recent.len() == CACHED_PIECES {
             recent.pop_front();
         }
-        recent.push_back(Piece { bytes: bytes.clone(), next: place.clone() });
+        recent.push_back(Piece { bytes: bytes.clone(), next: position.clone() });
         Ok(Some(bytes))
     }
 }

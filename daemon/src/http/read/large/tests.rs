@@ -9,13 +9,13 @@ use konsul_state::{Command, Index, KvBatch, KvWrite};
 use std::io::Read as _;
 
 /// A value that takes several pieces.
-const LONG: usize = 200_000;
+const LONG_VALUE_BYTES: usize = 200_000;
 
 /// Creates some thousand keys, one of them with a long value.
 fn state(dir: &Path) -> Scratch {
     let scratch = Scratch::create(dir).unwrap();
     let keys: Vec<String> = (0..3_000).map(|n| format!("t/{n:04}")).collect();
-    let long = vec![b'x'; LONG];
+    let long = vec![b'x'; LONG_VALUE_BYTES];
     let value = |key: &String| if key == "t/1500" { &long[..] } else { &b"value"[..] };
     let ops = keys.iter().map(|key| KvWrite::Set { key: key.as_bytes(), value: value(key), flags: 0 }).collect();
     let mut command = Vec::new();
@@ -26,9 +26,9 @@ fn state(dir: &Path) -> Scratch {
     scratch
 }
 
-fn moment(scratch: &Scratch, part: Part, pretty: bool) -> Arc<SharedView> {
+fn open_view(scratch: &Scratch, part: Part, pretty: bool) -> Arc<SharedView> {
     let parts = vec![Part::Text(b"[".to_vec()), part, Part::Text(b"]".to_vec())];
-    let document = Document { parts, around: ["", ""], pretty, guard: Guard::OPEN };
+    let document = Document { parts, element_wrapper: ["", ""], pretty, guard: Guard::ALLOW_ALL };
     Arc::new(SharedView::new(scratch.store().view().unwrap(), document, Arc::default()))
 }
 
@@ -36,24 +36,24 @@ fn entries() -> Part {
     Part::Entries { prefix: b"t/"[..].into() }
 }
 
-fn pieces(moment: &SharedView) -> Vec<Vec<u8>> {
-    let mut place = document::DocumentPosition::default();
-    std::iter::from_fn(|| moment.next(&mut place).unwrap()).map(|piece| piece.to_vec()).collect()
+fn pieces(shared: &SharedView) -> Vec<Vec<u8>> {
+    let mut position = document::DocumentPosition::default();
+    std::iter::from_fn(|| shared.next(&mut position).unwrap()).map(|piece| piece.to_vec()).collect()
 }
 
 fn check(text: &[u8]) {
     let read: Vec<KvEntry> = serde_json::from_slice(text).unwrap();
     assert_eq!(read.len(), 3_000);
     assert!(read.is_sorted_by(|a, b| a.key < b.key));
-    assert!(read.iter().all(|entry| entry.value.len() == if entry.key == "t/1500" { LONG } else { 5 }));
+    assert!(read.iter().all(|entry| entry.value.len() == if entry.key == "t/1500" { LONG_VALUE_BYTES } else { 5 }));
 }
 
 #[test]
-fn the_pieces_of_a_list_are_the_list_and_none_is_large() {
+fn a_list_is_split_into_small_pieces_without_loss() {
     let dir = tempfile::tempdir().unwrap();
     let scratch = state(dir.path());
     for pretty in [false, true] {
-        let pieces = pieces(&moment(&scratch, entries(), pretty));
+        let pieces = pieces(&open_view(&scratch, entries(), pretty));
         let most = if pretty { 4 * PIECE_BYTES } else { 2 * PIECE_BYTES };
         assert!(pieces.len() > 5 && pieces.iter().all(|piece| piece.len() <= most), "{}", pieces.len());
         let text = pieces.concat();
@@ -61,7 +61,7 @@ fn the_pieces_of_a_list_are_the_list_and_none_is_large() {
         assert_eq!(text.ends_with(b"]\n"), pretty);
     }
     let keys = Part::Keys { prefix: b""[..].into(), separator: b"0"[..].into() };
-    let text = pieces(&moment(&scratch, keys, false)).concat();
+    let text = pieces(&open_view(&scratch, keys, false)).concat();
     let mut expected: Vec<String> = (0..3_000).map(|n| format!("t/{n:04}")).collect();
     expected.iter_mut().for_each(|key| key.truncate(key.find('0').map_or(key.len(), |at| at + 1)));
     expected.dedup();
@@ -69,35 +69,35 @@ fn the_pieces_of_a_list_are_the_list_and_none_is_large() {
 }
 
 #[test]
-fn readers_of_one_moment_share_its_pieces() {
+fn readers_of_one_view_share_its_encoded_pieces() {
     let dir = tempfile::tempdir().unwrap();
-    let moment = moment(&state(dir.path()), entries(), false);
+    let shared = open_view(&state(dir.path()), entries(), false);
     let mut places = [document::DocumentPosition::default(), document::DocumentPosition::default()];
-    while let Some(piece) = moment.next(&mut places[0]).unwrap() {
-        let same = moment.next(&mut places[1]).unwrap().unwrap();
+    while let Some(piece) = shared.next(&mut places[0]).unwrap() {
+        let same = shared.next(&mut places[1]).unwrap().unwrap();
         assert_eq!(piece.as_ptr(), same.as_ptr(), "it was written twice");
     }
 }
 
 /// Returns everything that is sent to a client that begins to read when `wait` returns.
-async fn sent(
+async fn sent_bytes(
     dir: &Path,
     gzip: bool,
     wait_max: Duration,
     wait: impl Fn(&std::sync::Weak<SharedView>) -> bool,
 ) -> Vec<u8> {
-    let limits = LiveLimits::new(HttpLimits::none());
-    let moment = moment(&state(dir), entries(), false);
-    let open = Arc::downgrade(&moment);
+    let limits = LiveLimits::new(HttpLimits::unlimited());
+    let shared = open_view(&state(dir), entries(), false);
+    let open = Arc::downgrade(&shared);
     let transfer = Transfer {
         workers: Workers::start(),
         spills: Spills::in_dir(dir),
         wait_max,
-        _share: limits.reserve(TRANSFER_BYTES).unwrap(),
-        cut_off: Counter::default(),
+        _reservation: limits.reserve(TRANSFER_BYTES).unwrap(),
+        truncations: Counter::default(),
     };
     let (sender, mut receiver) = mpsc::channel(1);
-    let sending = tokio::task::spawn(transfer.run(moment, gzip, sender));
+    let sending = tokio::task::spawn(transfer.run(shared, gzip, sender));
     while !wait(&open) {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -111,10 +111,10 @@ async fn sent(
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_gives_the_view_back_and_still_gets_everything() {
+async fn a_stalled_client_releases_the_view_and_still_gets_the_whole_response() {
     let dir = tempfile::tempdir().unwrap();
-    check(&sent(dir.path(), false, Duration::ZERO, |moment| moment.strong_count() == 0).await);
-    let packed = sent(dir.path(), true, Duration::ZERO, |moment| moment.strong_count() == 0).await;
+    check(&sent_bytes(dir.path(), false, Duration::ZERO, |shared| shared.strong_count() == 0).await);
+    let packed = sent_bytes(dir.path(), true, Duration::ZERO, |shared| shared.strong_count() == 0).await;
     let mut text = Vec::new();
     flate2::read::GzDecoder::new(&packed[..]).read_to_end(&mut text).unwrap();
     check(&text);
@@ -123,5 +123,5 @@ async fn a_client_that_does_not_read_gives_the_view_back_and_still_gets_everythi
 #[tokio::test]
 async fn a_client_that_reads_receives_the_whole_view() {
     let dir = tempfile::tempdir().unwrap();
-    check(&sent(dir.path(), false, Duration::MAX / 4, |_| true).await);
+    check(&sent_bytes(dir.path(), false, Duration::MAX / 4, |_| true).await);
 }

@@ -10,7 +10,7 @@ use super::document::{DocumentPosition, PIECE_BYTES};
 use super::shared_view::SharedView;
 use super::spill::{Spill, Spills};
 use super::workers::Workers;
-use crate::http::limits::Share;
+use crate::http::limits::Reservation;
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use konsul_api::number::to_u64;
@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 /// For each of these amounts that a client has read, it may take one second longer.
 const BYTES_PER_SECOND: u64 = 16 << 20;
 /// The longest time for which a client may keep the view.
-const AGE_MAX: Duration = Duration::from_secs(120);
+const VIEW_AGE_MAX: Duration = Duration::from_secs(120);
 
 /// A response that is being sent to one client.
 pub(super) struct Transfer {
@@ -33,22 +33,22 @@ pub(super) struct Transfer {
     /// How long the transfer may wait for its client, in total over all pieces, while it keeps the view.
     pub(super) wait_max: Duration,
     /// The memory for the data in the queues of the connection.
-    pub(super) _share: Share,
+    pub(super) _reservation: Reservation,
     /// Counts clients whose response was cut off because they read too slowly.
-    pub(super) cut_off: Counter,
+    pub(super) truncations: Counter,
 }
 
 /// The pieces as they are sent: compressed, if the client accepts that.
 struct Encoder {
-    moment: Arc<SharedView>,
-    place: DocumentPosition,
+    view: Arc<SharedView>,
+    position: DocumentPosition,
     gzip: Option<GzEncoder<Vec<u8>>>,
 }
 
 impl Encoder {
     fn next(&mut self) -> io::Result<Option<Bytes>> {
         loop {
-            let piece = self.moment.next(&mut self.place).map_err(|error| {
+            let piece = self.view.next(&mut self.position).map_err(|error| {
                 tracing::error!(error = %crate::telemetry::chain(&error), "a large response was interrupted");
                 io::Error::other(error)
             })?;
@@ -68,16 +68,16 @@ impl Encoder {
 
 impl Transfer {
     /// Sends the whole response, or an error that truncates it, which the client detects.
-    pub(super) async fn run(self, moment: Arc<SharedView>, gzip: bool, to: mpsc::Sender<io::Result<Bytes>>) {
+    pub(super) async fn run(self, view: Arc<SharedView>, gzip: bool, to: mpsc::Sender<io::Result<Bytes>>) {
         let gzip = gzip.then(|| GzEncoder::new(Vec::new(), Compression::fast()));
-        let mut encoder = Encoder { moment, place: DocumentPosition::default(), gzip };
-        let mut turn = self.workers.turn();
+        let mut encoder = Encoder { view, position: DocumentPosition::default(), gzip };
+        let mut turn = self.workers.begin_job();
         let (mut waited, mut sent) = (Duration::ZERO, 0u64);
         loop {
             let began = Instant::now();
             let wait_max = self.wait_max + Duration::from_secs(sent / BYTES_PER_SECOND);
-            let patience = wait_max.saturating_sub(waited).min(AGE_MAX.saturating_sub(encoder.moment.age()));
-            let Ok(room) = tokio::time::timeout(patience, to.reserve()).await else { break };
+            let timeout = wait_max.saturating_sub(waited).min(VIEW_AGE_MAX.saturating_sub(encoder.view.age()));
+            let Ok(room) = tokio::time::timeout(timeout, to.reserve()).await else { break };
             waited += began.elapsed();
             // The client has disconnected.
             let Ok(room) = room else { return };
@@ -98,7 +98,7 @@ impl Transfer {
         }
         if let Err(error) = self.send_from_file(encoder, &to).await {
             tracing::debug!(%error, "the client of a large response reads too slowly");
-            self.cut_off.inc();
+            self.truncations.inc();
             // Sending only fails if the client has disconnected.
             to.send(Err(error)).await.unwrap_or(());
         }
@@ -120,7 +120,7 @@ impl Transfer {
     /// Writes the rest of the response to a file, and releases the view.
     async fn spill(&self, mut encoder: Encoder) -> io::Result<Spill> {
         let mut spill = self.spills.begin()?;
-        let mut turn = self.workers.turn();
+        let mut turn = self.workers.begin_job();
         loop {
             let step = move || {
                 let piece = encoder.next()?;

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 /// A job that has used more time than this is long.
-const SHORT_MAX: Duration = Duration::from_millis(5);
+const LONG_JOB_THRESHOLD: Duration = Duration::from_millis(5);
 /// After this many steps of short jobs in a row, a long job gets a step.
-const LONG_EVERY: u32 = 8;
+const SHORT_STEPS_MAX: u32 = 8;
 /// The priority of these threads, which is lower than that of the threads that serve requests and replicate writes.
 const NICE: i32 = 5;
 
@@ -49,19 +49,19 @@ struct Queue {
 #[derive(Debug, Clone)]
 pub(crate) struct QueuedJob {
     ticket: u64,
-    pub(crate) used: Duration,
+    pub(crate) time_used: Duration,
 }
 
 impl QueuedJob {
     /// Returns whether the job has used so much time that others go first.
     pub(crate) fn is_long(&self) -> bool {
-        self.used >= SHORT_MAX
+        self.time_used >= LONG_JOB_THRESHOLD
     }
 }
 
 impl Queue {
     fn next(&mut self) -> Option<Job> {
-        let is_turn_of_short = self.short_in_a_row < LONG_EVERY || self.long.is_empty();
+        let is_turn_of_short = self.short_in_a_row < SHORT_STEPS_MAX || self.long.is_empty();
         if is_turn_of_short && let Some(job) = self.short.pop_front() {
             self.short_in_a_row += 1;
             return Some(job);
@@ -115,8 +115,8 @@ impl Workers {
     }
 
     /// Begins a job.
-    pub(crate) fn turn(&self) -> QueuedJob {
-        QueuedJob { ticket: self.0.next_ticket.fetch_add(1, Ordering::Relaxed), used: Duration::ZERO }
+    pub(crate) fn begin_job(&self) -> QueuedJob {
+        QueuedJob { ticket: self.0.next_ticket.fetch_add(1, Ordering::Relaxed), time_used: Duration::ZERO }
     }
 
     /// Runs one step of the job, which should take at most a millisecond. Returns `None` if the node is stopping.
@@ -125,7 +125,7 @@ impl Workers {
         turn: &mut QueuedJob,
         step: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let (tell, told) = oneshot::channel();
+        let (tell, reported) = oneshot::channel();
         let job: Job = Box::new(move || {
             // The request that needed the result has ended.
             if tell.is_closed() {
@@ -146,8 +146,8 @@ impl Workers {
             }
         }
         self.0.shared.changed.notify_one();
-        let (result, took) = told.await.ok()?;
-        turn.used += took;
+        let (result, took) = reported.await.ok()?;
+        turn.time_used += took;
         Some(result)
     }
 }

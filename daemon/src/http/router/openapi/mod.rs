@@ -1,18 +1,18 @@
 //! Generates the OpenAPI document from the table of routes and the examples in the page of the API.
 
-mod answers;
+mod responses;
 
 #[cfg(test)]
 mod tests;
 
-use crate::http::route::{Acl, Errors, Reads, Route, Writes};
+use crate::http::route::{Acl, ErrorFormat, ReadParams, Route, Writes};
 use crate::http::router::ROUTES;
 use serde_json::{Map, Value, json};
 
 /// Returns the document.
 pub(crate) fn document() -> Value {
     let mut paths = Map::new();
-    let sections = answers::sections();
+    let sections = responses::sections();
     for route in &ROUTES {
         let path = paths.entry(route.template()).or_insert_with(|| json!({}));
         path[route.method.name().to_ascii_lowercase()] = operation(route, sections.get(heading(route).as_str()));
@@ -35,9 +35,9 @@ fn heading(route: &Route) -> String {
 }
 
 fn operation(route: &Route, section: Option<&&str>) -> Value {
-    let errors = match route.errors {
-        Errors::Text => json!({ "text/plain": { "schema": { "type": "string" } } }),
-        Errors::Json => json!({ "application/json": { "schema": {
+    let errors = match route.error_format {
+        ErrorFormat::Text => json!({ "text/plain": { "schema": { "type": "string" } } }),
+        ErrorFormat::Json => json!({ "application/json": { "schema": {
             "type": "object", "required": ["error"], "properties": { "error": { "type": "string" } },
         } } }),
     };
@@ -49,29 +49,29 @@ fn operation(route: &Route, section: Option<&&str>) -> Value {
             Writes::Yes => json!(true),
             Writes::BodyDecides => json!("body"),
         },
-        "x-konsul-acl": right(route.acl),
+        "x-konsul-acl": permission_text(route.acl),
         "responses": {
             "200": { "description": "Done" },
             "default": { "description": "Refused or failed", "content": errors },
         },
     });
-    if let Some(content) = section.map(|section| answers::content(section)).filter(|content| !content.is_empty()) {
+    if let Some(content) = section.map(|section| responses::content(section)).filter(|content| !content.is_empty()) {
         operation["responses"]["200"]["content"] = content.into();
     }
-    if let Some(body) = route.body.described() {
+    if let Some(body) = route.body.to_openapi() {
         operation["requestBody"] = body;
     }
     operation
 }
 
 /// Returns the permission that a client needs, in the words of the documents.
-fn right(acl: Acl) -> String {
+fn permission_text(acl: Acl) -> String {
     match acl {
-        Acl::Nothing => "none".to_owned(),
+        Acl::Public => "none".to_owned(),
         Acl::AgentHost => "an agent".to_owned(),
         Acl::Administrator => "an administrator of the host".to_owned(),
         Acl::OwnToken => "the token itself".to_owned(),
-        Acl::Operations => "by operation".to_owned(),
+        Acl::PerOperation => "by operation".to_owned(),
         Acl::CatalogRead => "node:read, service:read".to_owned(),
         Acl::CatalogWrite => "node:write, service:write".to_owned(),
         Acl::Read(resource) => format!("{}:read", resource.word()),
@@ -83,13 +83,13 @@ fn right(acl: Acl) -> String {
 fn parameters(route: &Route) -> Vec<Value> {
     let of_writes: &[(&str, &str)] = if route.writes == Writes::No { &[] } else { &[REDIRECT] };
     let of_reads: &[(&str, &str)] = match route.reads {
-        Reads::Nothing | Reads::Checked => &[],
-        Reads::Consistency => &CONSISTENCY,
-        Reads::Blocking => &BLOCKING,
-        Reads::Index => &WAITING,
+        ReadParams::Ignored | ReadParams::ValidatedOnly => &[],
+        ReadParams::Consistency => &CONSISTENCY,
+        ReadParams::Blocking => &BLOCKING,
+        ReadParams::Index => &WAIT_PARAMS,
     };
     let variable = route.pattern.variable();
-    let own = route.params.iter().map(|param| parameter(param.name, param.about, variable == Some(param.name)));
+    let own = route.params.iter().map(|param| parameter(param.name, param.description, variable == Some(param.name)));
     own.chain(of_writes.iter().chain(of_reads).map(|(name, about)| parameter(name, about, false))).collect()
 }
 
@@ -108,9 +108,9 @@ const WAIT: (&str, &str) = ("wait", "Maximum time of a blocking query, such as 3
 const STALE: (&str, &str) = ("stale", "Read the state of this node without delay; it may be outdated.");
 const CONSISTENT: (&str, &str) = ("consistent", "Let a quorum confirm the leader before the read.");
 const LEADER: (&str, &str) = ("leader", "Read the state of the leader.");
-const NAMED: (&str, &str) = ("consistency", "stale, leader or strong.");
+const CONSISTENCY_MODE: (&str, &str) = ("consistency", "stale, leader or strong.");
 const MAX_STALE: (&str, &str) =
     ("max_stale", "Read the state of this node if its last contact to the leader is not older than this.");
-const CONSISTENCY: [(&str, &str); 5] = [STALE, CONSISTENT, LEADER, NAMED, MAX_STALE];
-const BLOCKING: [(&str, &str); 7] = [INDEX, WAIT, STALE, CONSISTENT, LEADER, NAMED, MAX_STALE];
-const WAITING: [(&str, &str); 2] = [("index", "Wait until this node has applied the entry with this index."), WAIT];
+const CONSISTENCY: [(&str, &str); 5] = [STALE, CONSISTENT, LEADER, CONSISTENCY_MODE, MAX_STALE];
+const BLOCKING: [(&str, &str); 7] = [INDEX, WAIT, STALE, CONSISTENT, LEADER, CONSISTENCY_MODE, MAX_STALE];
+const WAIT_PARAMS: [(&str, &str); 2] = [("index", "Wait until this node has applied the entry with this index."), WAIT];

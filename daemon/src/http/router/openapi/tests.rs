@@ -26,7 +26,7 @@ fn every_route_and_every_parameter_is_in_the_document() {
 }
 
 #[test]
-fn the_types_of_an_answer_are_those_of_its_example() {
+fn the_types_of_a_response_are_those_of_its_example() {
     let section = r#"
 ```console
 $ curl -d '{"a": 1}' \
@@ -59,38 +59,38 @@ $ curl --output a.archive localhost:8500/v1/a
         "application/octet-stream": { "schema": { "type": "string", "format": "binary" } },
         "text/plain": { "schema": text() },
     });
-    assert_eq!(Value::Object(answers::content(section)), content);
+    assert_eq!(Value::Object(responses::content(section)), content);
 }
 
 /// Parameters that the page explains once.
-const SHARED: [&str; 7] = ["dc", "pretty", "leader_redirect", "filter", "node-meta", "near", "literal"];
+const COMMON_PARAMS: [&str; 7] = ["dc", "pretty", "leader_redirect", "filter", "node-meta", "near", "literal"];
 
 /// Returns the part of a section that follows from the table of routes.
 fn introduction(route: &Route) -> String {
-    let right = Some(right(route.acl)).filter(|right| *right != "none");
-    let right = right.map_or(String::new(), |right| format!(" Permission: {right}."));
+    let permission = Some(permission_text(route.acl)).filter(|permission| *permission != "none");
+    let permission = permission.map_or(String::new(), |permission| format!(" Permission: {permission}."));
     let reads = match route.reads {
-        Reads::Nothing | Reads::Checked => "",
-        Reads::Consistency => " [Consistency](#reads).",
-        Reads::Blocking => " [Consistency and waiting](#reads).",
-        Reads::Index => " Waits for `?index=`, at most for `?wait=`.",
+        ReadParams::Ignored | ReadParams::ValidatedOnly => "",
+        ReadParams::Consistency => " [Consistency](#reads).",
+        ReadParams::Blocking => " [Consistency and waiting](#reads).",
+        ReadParams::Index => " Waits for `?index=`, at most for `?wait=`.",
     };
-    let mut text = format!("{}.{right}{reads}\n", route.summary);
-    let body = route.body.described().unwrap_or_default();
+    let mut text = format!("{}.{permission}{reads}\n", route.summary);
+    let body = route.body.to_openapi().unwrap_or_default();
     if let Some(members) = body["content"]["application/json"]["schema"]["properties"].as_object() {
         let names: Vec<String> = members.keys().map(|name| format!("`{name}`")).collect();
         text += &format!("Members of the body: {}.\n", names.join(", "));
     }
     // The example shows what the path contains.
-    let is_own = |param: &&Param| !SHARED.contains(&param.name) && route.pattern.variable() != Some(param.name);
+    let is_own = |param: &&Param| !COMMON_PARAMS.contains(&param.name) && route.pattern.variable() != Some(param.name);
     let own: Vec<&Param> = route.params.iter().filter(is_own).collect();
-    let lines = own.iter().map(|param| format!("- `{}`: {}\n", param.name, param.about));
+    let lines = own.iter().map(|param| format!("- `{}`: {}\n", param.name, param.description));
     if own.is_empty() { text } else { format!("{text}\n{}", lines.collect::<String>()) }
 }
 
 /// Returns the page with the introductions of all sections. Everything from the example on stays as it is.
 fn page() -> String {
-    let mut sections = answers::PAGE.split("\n### ");
+    let mut sections = responses::API_PAGE.split("\n### ");
     let mut page = sections.next().unwrap().to_owned();
     for section in sections {
         let (title, rest) = section.split_once('\n').unwrap();
@@ -105,7 +105,7 @@ fn page() -> String {
 
 #[test]
 fn the_page_of_the_api_describes_every_route() {
-    let sections = answers::sections();
+    let sections = responses::sections();
     // Agents and `konsulctl migrate` alone use the others.
     for route in ROUTES.iter().filter(|route| ![Acl::AgentHost, Acl::Administrator].contains(&route.acl)) {
         let title = heading(route);
@@ -115,8 +115,8 @@ fn the_page_of_the_api_describes_every_route() {
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/api.md"), &page).unwrap();
     }
-    for (found, expected) in answers::PAGE.lines().zip(page.lines()) {
+    for (found, expected) in responses::API_PAGE.lines().zip(page.lines()) {
         assert_eq!(found, expected, "UPDATE=1 writes docs/api.md again");
     }
-    assert_eq!(answers::PAGE.len(), page.len(), "UPDATE=1 writes docs/api.md again");
+    assert_eq!(responses::API_PAGE.len(), page.len(), "UPDATE=1 writes docs/api.md again");
 }

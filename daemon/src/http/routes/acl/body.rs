@@ -1,7 +1,9 @@
 //! The bodies of requests about tokens, policies and roles.
 
 use crate::go_format::json::Value;
-use crate::go_format::object::{self, JsonType as _, Members, Nanos, Object, Place, Wrong, nanos_or_empty};
+use crate::go_format::object::{
+    self, FieldContext, FieldList, JsonError, JsonType as _, Nanos, Object, nanos_or_empty,
+};
 use crate::http::protocol::error::ApiError;
 use konsul_api::acl::{Link, NodeIdentity, ServiceIdentity};
 use konsul_api::time::parse_rfc3339;
@@ -61,20 +63,20 @@ pub(super) struct RoleBody(pub(super) Body);
 impl Object<'_> for TokenBody {
     const NAME: &'static str = "ACLToken";
 
-    fn members(&mut self, list: &mut Members<'_>) {
+    fn fields(&mut self, list: &mut FieldList<'_>) {
         let TokenBody { body, ttl, expires } = self;
-        list.member("AccessorID", &mut body.id, "A UUID. Default: a random one.");
-        list.member("SecretID", &mut body.secret, "A UUID. Default: a random one.");
-        list.member("Name", &mut body.name, "Stored as the beginning of the description.");
-        list.member("Description", &mut body.description, "A description for operators.");
-        list.member("Policies", &mut body.policies, "The policies whose rules apply to the token.");
-        list.member("Roles", &mut body.roles, "The roles whose policies and identities apply as well.");
-        body.identities(list);
-        list.member("Local", &mut body.local, "Stored without effect; there is one datacenter.");
-        list.member_as::<Nanos, _>("ExpirationTTL", ttl, nanos_or_empty, "The lifetime, 1m to 24h.");
-        list.member_as::<String, _>("ExpirationTime", expires, time, "Instead: its end, in RFC 3339.");
+        list.field("AccessorID", &mut body.id, "A UUID. Default: a random one.");
+        list.field("SecretID", &mut body.secret, "A UUID. Default: a random one.");
+        list.field("Name", &mut body.name, "Stored as the beginning of the description.");
+        list.field("Description", &mut body.description, "A description for operators.");
+        list.field("Policies", &mut body.policies, "The policies whose rules apply to the token.");
+        list.field("Roles", &mut body.roles, "The roles whose policies and identities apply as well.");
+        body.identity_fields(list);
+        list.field("Local", &mut body.local, "Stored without effect; there is one datacenter.");
+        list.field_as::<Nanos, _>("ExpirationTTL", ttl, nanos_or_empty, "The lifetime, 1m to 24h.");
+        list.field_as::<String, _>("ExpirationTime", expires, time, "Instead: its end, in RFC 3339.");
         list.ignored::<()>(&["CreateTime", "AuthMethod", "Legacy"]);
-        in_responses(list);
+        response_only_fields(list);
     }
 }
 
@@ -82,8 +84,8 @@ impl Object<'_> for ImportedLogin {
     const NAME: &'static str = "ACLToken";
     const IGNORES_UNKNOWN: bool = true;
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("AuthMethod", &mut self.method, "The auth method of the login.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("AuthMethod", &mut self.method, "The auth method of the login.");
     }
 }
 
@@ -93,48 +95,48 @@ impl Object<'_> for BootstrapBody {
     // As in Consul 1.8, which reads no body here.
     const IGNORES_UNKNOWN: bool = true;
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("BootstrapSecret", &mut self.secret, "The secret of the token, a UUID. Default: a random one.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("BootstrapSecret", &mut self.secret, "The secret of the token, a UUID. Default: a random one.");
     }
 }
 
 impl Object<'_> for PolicyBody {
     const NAME: &'static str = "ACLPolicy";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        self.0.named(list);
-        list.member("Rules", &mut self.0.rules, "HCL or JSON, such as `key_prefix \"app/\" { policy = \"write\" }`.");
-        list.member("Datacenters", &mut self.0.datacenters, "Where it applies. Default: everywhere.");
-        in_responses(list);
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        self.0.name_fields(list);
+        list.field("Rules", &mut self.0.rules, "HCL or JSON, such as `key_prefix \"app/\" { policy = \"write\" }`.");
+        list.field("Datacenters", &mut self.0.datacenters, "Where it applies. Default: everywhere.");
+        response_only_fields(list);
     }
 }
 
 impl Object<'_> for RoleBody {
     const NAME: &'static str = "ACLRole";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        self.0.named(list);
-        list.member("Policies", &mut self.0.policies, "The policies of the role.");
-        self.0.identities(list);
-        in_responses(list);
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        self.0.name_fields(list);
+        list.field("Policies", &mut self.0.policies, "The policies of the role.");
+        self.0.identity_fields(list);
+        response_only_fields(list);
     }
 }
 
 impl Body {
-    fn named(&mut self, list: &mut Members<'_>) {
-        list.member("ID", &mut self.id, "The id of the object that is updated.");
-        list.member("Name", &mut self.name, "A unique name: letters, digits, - and _. A policy may have one slash.");
-        list.member("Description", &mut self.description, "A description for operators.");
+    fn name_fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("ID", &mut self.id, "The id of the object that is updated.");
+        list.field("Name", &mut self.name, "A unique name: letters, digits, - and _. A policy may have one slash.");
+        list.field("Description", &mut self.description, "A description for operators.");
         list.require(&["Name"]);
     }
 
-    fn identities(&mut self, list: &mut Members<'_>) {
-        list.member("ServiceIdentities", &mut self.services, "Services that the token may register.");
-        list.member("NodeIdentities", &mut self.nodes, "Hosts that the token may register.");
+    fn identity_fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("ServiceIdentities", &mut self.services, "Services that the token may register.");
+        list.field("NodeIdentities", &mut self.nodes, "Hosts that the token may register.");
         list.unsupported(&["TemplatedPolicies"]);
     }
 
-    pub(super) fn token(text: &[u8]) -> Result<Body, ApiError> {
+    pub(super) fn parse_token(text: &[u8]) -> Result<Body, ApiError> {
         let TokenBody { mut body, ttl, expires } = object::read(text)?;
         let name = std::mem::take(&mut body.name);
         body.description = match body.description {
@@ -152,7 +154,7 @@ impl Body {
 }
 
 /// Fields that every response has. Clients send back what they have read.
-fn in_responses(list: &mut Members<'_>) {
+fn response_only_fields(list: &mut FieldList<'_>) {
     list.ignored::<()>(&["Hash", "CreateIndex", "ModifyIndex"]);
     list.scope();
 }
@@ -160,18 +162,18 @@ fn in_responses(list: &mut Members<'_>) {
 impl Object<'_> for Link {
     const NAME: &'static str = "ACLLink";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("ID", &mut self.id, "The id of the policy or role.");
-        list.member("Name", &mut self.name, "The name, if there is no id.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("ID", &mut self.id, "The id of the policy or role.");
+        list.field("Name", &mut self.name, "The name, if there is no id.");
     }
 }
 
 impl Object<'_> for ServiceIdentity {
     const NAME: &'static str = "ACLServiceIdentity";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("ServiceName", &mut self.service_name, "The name of the service.");
-        list.member("Datacenters", &mut self.datacenters, "Where it applies. Default: everywhere.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("ServiceName", &mut self.service_name, "The name of the service.");
+        list.field("Datacenters", &mut self.datacenters, "Where it applies. Default: everywhere.");
         list.require(&["ServiceName"]);
     }
 }
@@ -179,21 +181,21 @@ impl Object<'_> for ServiceIdentity {
 impl Object<'_> for NodeIdentity {
     const NAME: &'static str = "ACLNodeIdentity";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("NodeName", &mut self.node_name, "The name of the host.");
-        list.member("Datacenter", &mut self.datacenter, "The datacenter of the host.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("NodeName", &mut self.node_name, "The name of the host.");
+        list.field("Datacenter", &mut self.datacenter, "The datacenter of the host.");
         list.require(&["NodeName", "Datacenter"]);
     }
 }
 
 /// Reads a time in milliseconds since 1970.
-fn time(value: Value<'_>, place: Place) -> Result<Option<u64>, Wrong> {
+fn time(value: Value<'_>, place: FieldContext) -> Result<Option<u64>, JsonError> {
     let text = String::read(value, place)?;
     // Go encodes an unset time as the beginning of year 1.
     if text.is_empty() || text.starts_with("0001-") {
         return Ok(None);
     }
-    let unknown = || Wrong::invalid(value, format!("{text:?} is not a time; write it like 2030-01-31T12:00:00Z"));
+    let unknown = || JsonError::invalid(value, format!("{text:?} is not a time; write it like 2030-01-31T12:00:00Z"));
     parse_rfc3339(&text).map(Some).ok_or_else(unknown)
 }
 
@@ -212,22 +214,22 @@ mod tests {
             expiration_time: Some("2030-01-01T00:00:00Z".into()),
             ..konsul_api::acl::Token::default()
         };
-        let body = Body::token(&serde_json::to_vec(&token).unwrap()).unwrap();
+        let body = Body::parse_token(&serde_json::to_vec(&token).unwrap()).unwrap();
         assert_eq!((body.id.as_str(), body.secret.as_str()), ("a", "<hidden>"));
         assert_eq!((body.policies, body.services, body.nodes.len()), (token.policies, token.service_identities, 1));
     }
 
     #[test]
-    fn each_kind_has_its_own_members() {
+    fn tokens_policies_and_roles_have_their_own_fields() {
         let name = br#"{"Name":"x"}"#;
         assert_eq!(object::read::<PolicyBody>(name).unwrap().0, object::read::<RoleBody>(name).unwrap().0);
         let unknown = "Request decode failed: json: unknown field \"Rules\"";
-        assert_eq!(Body::token(br#"{"Rules":"x"}"#).unwrap_err().to_string(), unknown);
+        assert_eq!(Body::parse_token(br#"{"Rules":"x"}"#).unwrap_err().to_string(), unknown);
     }
 
     #[test]
     fn the_name_of_a_token_is_the_beginning_of_its_description() {
-        let described = |text: &str| Body::token(text.as_bytes()).unwrap().description;
+        let described = |text: &str| Body::parse_token(text.as_bytes()).unwrap().description;
         assert_eq!(described(r#"{"Name":"ci"}"#), "ci");
         assert_eq!(described(r#"{"Name":"ci","Description":"deploys"}"#), "ci: deploys");
         assert_eq!(described(r#"{"Name":"ci","Description":"ci: deploys"}"#), "ci: deploys", "sent back");
@@ -235,8 +237,8 @@ mod tests {
     }
 
     #[test]
-    fn a_token_ends_after_a_while_or_at_a_time() {
-        let expiry = |members: &str| Body::token(format!("{{{members}}}").as_bytes()).map(|body| body.expiry);
+    fn a_token_expires_by_ttl_or_by_timestamp() {
+        let expiry = |members: &str| Body::parse_token(format!("{{{members}}}").as_bytes()).map(|body| body.expiry);
         let at = Expiry::At(1_700_000_000_000);
         for (members, expected) in [
             (r#""ExpirationTTL":"1h""#, Some(Expiry::After(3_600_000_000_000))),

@@ -2,22 +2,22 @@
 //! the cluster in between.
 
 use super::mode::may_set;
-use super::token::{secret, shown};
-use super::{AclMode, BODY, body::BootstrapBody, current};
+use super::token::{secret_response, to_api};
+use super::{AclMode, BODY_LIMIT, body::BootstrapBody, current_view};
 use crate::cluster::audit::event;
 use crate::go_format::object;
 use crate::http::audited::Attempt;
 use crate::http::context::{ApiRequest, Context};
+use crate::http::permissions;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Upload};
-use crate::http::rights;
 use crate::raft::Consistency;
 use konsul_api::acl::{BootstrapResponse, Mode, Token};
 use konsul_state::{AclToken, AclWrite, EnableAcl, MANAGEMENT, View};
 use uuid::Uuid;
 
 /// Returns the mode that takes effect with the first token, if the client names one.
-async fn wanted(context: &Context, request: &ApiRequest<'_>) -> Result<Option<AclMode>, ApiError> {
+async fn requested_mode(context: &Context, request: &ApiRequest<'_>) -> Result<Option<AclMode>, ApiError> {
     let mode = match request.query.first("mode") {
         None => return Ok(None),
         Some(b"watch") => AclMode::Watch,
@@ -29,14 +29,14 @@ async fn wanted(context: &Context, request: &ApiRequest<'_>) -> Result<Option<Ac
     Ok(Some(mode))
 }
 
-fn refuse_second(view: &View) -> Result<(), ApiError> {
+fn refuse_if_bootstrapped(view: &View) -> Result<(), ApiError> {
     let Some(at) = view.acl_bootstrapped()? else { return Ok(()) };
     Err(ApiError::forbidden(format!("Permission denied: ACL bootstrap no longer allowed (reset index: {at})")))
 }
 
 /// Returns the secret of the new token: the one in the body, or a random one.
 async fn secret_of(body: Upload) -> Result<String, ApiError> {
-    let text = upload::read(body, BODY).await?;
+    let text = upload::read(body, BODY_LIMIT).await?;
     let BootstrapBody { secret } =
         if text.trim_ascii().is_empty() { BootstrapBody::default() } else { object::read(&text)? };
     match secret.as_str() {
@@ -48,14 +48,14 @@ async fn secret_of(body: Upload) -> Result<String, ApiError> {
 
 pub(super) async fn bootstrap(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let consensus = &context.cluster.consensus;
-    let mode = wanted(context, request).await?;
+    let mode = requested_mode(context, request).await?;
     if mode.is_none() {
-        drop(current(context).await?);
+        drop(current_view(context).await?);
     }
     let (accessor, secret_id) = (Uuid::new_v4(), secret_of(body).await?);
     let row = AclToken {
         accessor: accessor.into_bytes(),
-        secret: rights::hash(secret_id.as_bytes()),
+        secret: permissions::hash(secret_id.as_bytes()),
         description: "Bootstrap Token (Global Management)",
         policies: vec![MANAGEMENT],
         created_ms: context.host.clock.wall().as_millis(),
@@ -63,7 +63,7 @@ pub(super) async fn bootstrap(context: &Context, request: &ApiRequest<'_>, body:
     };
     let attempt = Attempt::begin(context, request, event::ACL_CHANGE, format!("first token {accessor}"));
     // A second bootstrap is refused before it writes a log entry, and the mode stays as it is.
-    let refused = refuse_second(&consensus.state().view()?);
+    let refused = refuse_if_bootstrapped(&consensus.state().view()?);
     let made = match (refused, mode) {
         (Err(refused), _) => Err(refused),
         (Ok(()), Some(mode)) => {
@@ -71,14 +71,14 @@ pub(super) async fn bootstrap(context: &Context, request: &ApiRequest<'_>, body:
         }
         (Ok(()), None) => consensus.propose(&AclWrite::Bootstrap(row.clone())).await.map_err(ApiError::from),
     };
-    let view = current(context).await?;
+    let view = current_view(context).await?;
     let made = match made {
-        Ok(made) if !made.outcome => refuse_second(&view).map(|()| made),
+        Ok(made) if !made.outcome => refuse_if_bootstrapped(&view).map(|()| made),
         made => made,
     };
     attempt.end(&made);
     let index = made?.index.get();
-    let token = Token { create_index: index, modify_index: index, ..shown(&view, &row)? };
+    let token = Token { create_index: index, modify_index: index, ..to_api(&view, &row)? };
     let token = Token { secret_id: secret_id.clone(), ..token };
-    Ok(secret(request, &BootstrapResponse { id: secret_id, token }))
+    Ok(secret_response(request, &BootstrapResponse { id: secret_id, token }))
 }

@@ -1,14 +1,14 @@
 //! Links from a token or a role to policies, roles and identities.
 
 use super::id_text;
-use super::named::Named;
+use super::named::NamedObject;
 use crate::http::protocol::error::ApiError;
 use konsul_api::acl::{Link, NodeIdentity, ServiceIdentity};
 use konsul_state::{Identities, View};
 use uuid::Uuid;
 
 /// Resolves the links in a request to ids, without duplicates.
-pub(super) fn ids<N: Named>(view: &View, links: &[Link]) -> Result<Vec<[u8; 16]>, ApiError> {
+pub(super) fn resolve_ids<N: NamedObject>(view: &View, links: &[Link]) -> Result<Vec<[u8; 16]>, ApiError> {
     let mut ids = Vec::new();
     for link in links {
         let id = if link.id.is_empty() {
@@ -18,7 +18,7 @@ pub(super) fn ids<N: Named>(view: &View, links: &[Link]) -> Result<Vec<[u8; 16]>
             id.filter(|id| N::name_of(view, *id).is_ok_and(|name| name.is_some()))
         };
         let by = if link.id.is_empty() { ("name", &link.name) } else { ("ID", &link.id) };
-        let unknown = || ApiError::refused(format!("No such ACL {} with {} {:?}", N::WORD, by.0, by.1));
+        let unknown = || ApiError::refused(format!("No such ACL {} with {} {:?}", N::KIND, by.0, by.1));
         let id = id.ok_or_else(unknown)?;
         if !ids.contains(&id) {
             ids.push(id);
@@ -28,7 +28,7 @@ pub(super) fn ids<N: Named>(view: &View, links: &[Link]) -> Result<Vec<[u8; 16]>
 }
 
 /// Converts ids to the links of a response. Deleted objects are left out.
-pub(super) fn links<N: Named>(view: &View, ids: &[[u8; 16]]) -> Result<Vec<Link>, ApiError> {
+pub(super) fn links<N: NamedObject>(view: &View, ids: &[[u8; 16]]) -> Result<Vec<Link>, ApiError> {
     let mut links = Vec::new();
     for id in ids {
         links.extend(N::name_of(view, *id)?.map(|name| Link { id: id_text(*id), name }));
@@ -62,7 +62,7 @@ pub(super) fn identities<'b>(
 }
 
 /// Converts identities to those of a response.
-pub(super) fn shown(identities: &Identities<'_>) -> (Vec<ServiceIdentity>, Vec<NodeIdentity>) {
+pub(super) fn to_api(identities: &Identities<'_>) -> (Vec<ServiceIdentity>, Vec<NodeIdentity>) {
     let services = identities.services.iter().map(|service| ServiceIdentity {
         service_name: service.name.to_owned(),
         datacenters: service.datacenters.iter().map(|name| (*name).to_owned()).collect(),

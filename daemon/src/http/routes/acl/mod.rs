@@ -19,7 +19,7 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::read::blocking::with_jitter;
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder};
 use crate::raft::Consistency;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -44,7 +44,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[WITH_POLICY, WITH_ROLE, OF_METHOD, WITH_SERVICE, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(token::list(context, request)))),
     write(Method::Put, "/v1/acl/token", "Create a token")
-        .params(&[SECRET_OF_ANOTHER, DC, PRETTY])
+        .params(&[IMPORTED_SECRET, DC, PRETTY])
         .body(RequestBody::json::<body::TokenBody>())
         .handler(Handler::Member(|context, request, body| Box::pin(token::create(context, request, body)))),
     write(
@@ -122,14 +122,14 @@ pub(crate) const ROUTES: &[Route] = &[
         .with_json_errors()
         .handler(Handler::Member(|context, request, body| Box::pin(mode::set(context, request, body)))),
     read("/v1/acl/who", "List the tokens that allow an operation")
-        .params(&[RIGHT, NAME, PRETTY])
+        .params(&[PERMISSION, NAME, PRETTY])
         .with_json_errors()
-        .handler(Handler::Member(|context, request, _| Box::pin(token::who(context, request)))),
+        .handler(Handler::Member(|context, request, _| Box::pin(token::list_by_permission(context, request)))),
     RouteBuilder::get("/v1/acl/list", "Refused: tokens without policies are not supported")
         // Part of Consul's API until 1.4. Clients request it to see whether access control is on.
         .acl(Acl::OwnToken)
         .params(&[DC])
-        .handler(Handler::Member(|context, _, _| Box::pin(before_policies(context)))),
+        .handler(Handler::Member(|context, _, _| Box::pin(legacy_list(context)))),
     read("/v1/acl/refusals", "List the requests that the servers and agents refused, or would have refused")
         .params(&[PRETTY])
         .with_json_errors()
@@ -140,11 +140,11 @@ const MODE: Param =
     Param::new("mode", "`watch` or `on`: also switch access control on, in one step. For administrators of a node.");
 const TOKEN: Param = Param::new("token", "The accessor of the token, not its secret.");
 const EXPANDED: Param = Param::new("expanded", "Also return the roles and policies of the token, with their rules.");
-const SECRET_OF_ANOTHER: Param = Param::new(
+const IMPORTED_SECRET: Param = Param::new(
     token::IMPORTED,
     "The token comes from another cluster, so its secret need not be a UUID, and it keeps its auth method.",
 );
-const RIGHT: Param = Param::new("right", "A kind of rule and an access level, as in `key:read`.");
+const PERMISSION: Param = Param::new("right", "A kind of rule and an access level, as in `key:read`.");
 const NAME: Param = Param::new("name", "The key, service, node, … that the permission is for.");
 const POLICY: Param = Param::new("policy", "The id of the policy.");
 const ROLE: Param = Param::new("role", "The id of the role.");
@@ -160,9 +160,9 @@ const fn read(template: &'static str, summary: &'static str) -> RouteBuilder {
     RouteBuilder::get(template, summary).acl(Acl::Read(Resource::Acl)).params(&[DC, PRETTY])
 }
 
-/// Begins a read whose handler calls [`requested`].
+/// Begins a read whose handler calls [`requested_view`].
 const fn blocking(template: &'static str, summary: &'static str) -> RouteBuilder {
-    read(template, summary).reads(Reads::Blocking)
+    read(template, summary).reads(ReadParams::Blocking)
 }
 
 const fn write(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
@@ -170,25 +170,25 @@ const fn write(method: Method, template: &'static str, summary: &'static str) ->
 }
 
 /// Allows a JSON body as large as a row of the state.
-const BODY: Limit = Limit { bytes_max: 512 << 10, advice: "Create several policies instead." };
+const BODY_LIMIT: Limit = Limit { bytes_max: 512 << 10, advice: "Create several policies instead." };
 
 /// Returns a response that was read from this view, with the headers of every read.
-fn answered(context: &Context, request: &ApiRequest<'_>, view: &View, answer: &impl serde::Serialize) -> ApiResult {
-    let mut response = request.serialized(answer);
-    headers::read_meta(response.headers_mut(), view.acl_index()?, context.contact());
+fn read_response(context: &Context, request: &ApiRequest<'_>, view: &View, reply: &impl serde::Serialize) -> ApiResult {
+    let mut response = request.respond_json(reply);
+    headers::add_query_meta(response.headers_mut(), view.acl_index()?, context.leader_contact());
     Ok(response)
 }
 
 /// Returns a list that was read from this view, with the headers of every read. It may be long, so the threads for large responses write it.
-async fn listed<T: serde::Serialize>(
+async fn list_response<T: serde::Serialize>(
     context: &Context,
     request: &ApiRequest<'_>,
     view: View,
     list: impl FnOnce(&View) -> Result<Vec<T>, ApiError> + Send + 'static,
 ) -> ApiResult {
     let index = view.acl_index()?;
-    let mut response = context.listed(request, move || list(&view)).await?;
-    headers::read_meta(response.headers_mut(), index, context.contact());
+    let mut response = context.list_response(request, move || list(&view)).await?;
+    headers::add_query_meta(response.headers_mut(), index, context.leader_contact());
     Ok(response)
 }
 
@@ -197,7 +197,7 @@ struct ListFilter(Option<String>);
 
 impl ListFilter {
     fn of(request: &ApiRequest<'_>, name: &str) -> ListFilter {
-        ListFilter(request.query.given(name).map(|value| String::from_utf8_lossy(value).into_owned()))
+        ListFilter(request.query.non_empty(name).map(|value| String::from_utf8_lossy(value).into_owned()))
     }
 
     /// Returns whether an element with these ids or names is listed.
@@ -209,53 +209,53 @@ impl ListFilter {
 /// The error for a role, auth method or binding rule that does not exist. Consul's clients expect 404 here, but 403 for tokens and
 /// policies.
 fn absent() -> ApiError {
-    ApiError::absent("")
+    ApiError::not_found("")
 }
 
 /// Returns a view with every acknowledged change. Fails if access control is off; a mode that only reports refusals counts as on.
-async fn current(context: &Context) -> Result<View, ApiError> {
-    enabled(context.view(Consistency::Leader).await?)
+async fn current_view(context: &Context) -> Result<View, ApiError> {
+    require_enabled(context.view(Consistency::Leader).await?)
 }
 
-fn enabled(view: View) -> Result<View, ApiError> {
+fn require_enabled(view: View) -> Result<View, ApiError> {
     if view.acl_mode()? == AclMode::Off { Err(ApiError::AclsDisabled) } else { Ok(view) }
 }
 
 /// Returns such a view for a read. A blocking query first waits for any change of access control.
-async fn requested(context: &Context, request: &ApiRequest<'_>) -> Result<View, ApiError> {
-    let consistency = match request.options.consistency(Consistency::Leader, || context.contact()) {
+async fn requested_view(context: &Context, request: &ApiRequest<'_>) -> Result<View, ApiError> {
+    let consistency = match request.options.consistency(Consistency::Leader, || context.leader_contact()) {
         Consistency::Strong => Consistency::Strong,
         // Otherwise, a deleted token could read the secrets of other tokens on a node that is cut off.
         Consistency::Stale | Consistency::Leader => Consistency::Leader,
     };
     let consensus = &context.cluster.consensus;
-    if let Some(seen) = request.options.seen {
+    if let Some(seen) = request.options.seen_index {
         let permit = consensus.permit(consistency).await?;
-        let guard = context.cluster.access.guard(request.asker, &enabled(consensus.view(&permit)?)?)?;
+        let guard = context.cluster.access.guard(request.caller, &require_enabled(consensus.view(&permit)?)?)?;
         let wait = with_jitter(request.options.wait);
         let wait = guard.valid_for(context.host.clock.wall().as_millis()).map_or(wait, |left| wait.min(left));
         tokio::select! {
-            waited = context.blocking.acl_change(&permit, seen, wait) => waited?,
-            error = context.blocking.without_leader() => return Err(error),
+            waited = context.blocking.wait_for_acl_change(&permit, seen, wait) => waited?,
+            error = context.blocking.until_leaderless() => return Err(error),
         }
     }
     // The permit is new, because this node may have been cut off during the wait.
-    enabled(context.view(consistency).await?)
+    require_enabled(context.view(consistency).await?)
 }
 
-async fn before_policies(context: &Context) -> ApiResult {
-    drop(current(context).await?);
-    Err(ApiError::absent("tokens have policies; use /v1/acl/tokens"))
+async fn legacy_list(context: &Context) -> ApiResult {
+    drop(current_view(context).await?);
+    Err(ApiError::not_found("tokens have policies; use /v1/acl/tokens"))
 }
 
-async fn text(context: &Context, body: Upload) -> Result<Bytes, ApiError> {
+async fn read_body(context: &Context, body: Upload) -> Result<Bytes, ApiError> {
     // If access control is off, the request fails before its body is read.
-    drop(current(context).await?);
-    upload::read(body, BODY).await
+    drop(current_view(context).await?);
+    upload::read(body, BODY_LIMIT).await
 }
 
 /// Proposes the change if the client may manage access control and `is_there` finds the object to change. Returns the index of the change.
-async fn change(
+async fn propose_change(
     context: &Context,
     request: &ApiRequest<'_>,
     write: &AclWrite<'_>,
@@ -263,9 +263,9 @@ async fn change(
     is_there: impl Fn(&View) -> Result<bool, StateError>,
 ) -> Result<Index, ApiError> {
     let attempt = Attempt::begin(context, request, event::ACL_CHANGE, what);
-    let changes = context.changes(request).bound();
+    let changes = context.client_proposer(request).checked_at_apply();
     let allows = |guard: &Guard, view: &View| {
-        guard.require_strictly(Level::Write)?;
+        guard.require_acl(Level::Write)?;
         if is_there(view)? { Ok(()) } else { Err(ApiError::UnknownToken) }
     };
     let changed = changes.propose(write, allows).await;

@@ -1,18 +1,18 @@
 //! The access control mode, the recorded refusals, and the permissions of a token.
 
-use super::{BODY, current};
-use crate::acl::shown_mode;
+use super::{BODY_LIMIT, current_view};
+use crate::acl::api_mode;
 use crate::acl::{Caller, Principal};
 use crate::cluster::audit::event;
-use crate::cluster::refusals::{Collected, Recorded, clear_others, collect};
-use crate::go_format::object::{self, Members, Object};
+use crate::cluster::refusals::{ClusterRefusals, RecordedRefusals, clear_others, collect};
+use crate::go_format::object::{self, FieldList, Object};
 use crate::http::audited::Attempt;
 use crate::http::context::{ApiRequest, Context};
+use crate::http::permissions;
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{name, text_value};
 use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::rights;
 use crate::raft::Consistency;
 use hyper::header::HeaderValue;
 use konsul_api::acl::{Administration, Authorization, Mode, ModeRequest, ModeResponse};
@@ -21,10 +21,10 @@ use konsul_api::time::rfc3339;
 use konsul_state::{AclMode, AclWrite, Level, Resource, View};
 use sha2::{Digest as _, Sha256};
 
-const REQUEST: Limit = Limit { bytes_max: 4096, advice: "The body consists of a mode and a few settings." };
+const REQUEST_LIMIT: Limit = Limit { bytes_max: 4096, advice: "The body consists of a mode and a few settings." };
 
 impl Object<'_> for ModeRequest {
-    fn members(&mut self, list: &mut Members<'_>) {
+    fn fields(&mut self, list: &mut FieldList<'_>) {
         let modes = [Mode::Off, Mode::Watch, Mode::On].map(|mode| (mode.word(), mode));
         let clients = [("everyone", Some(Administration::Everyone)), ("hosts", Some(Administration::Hosts))];
         list.choice("mode", &mut self.mode, &modes, "What happens to a request that lacks a permission.");
@@ -34,7 +34,7 @@ impl Object<'_> for ModeRequest {
             &clients,
             "Who administers the cluster while it is off.",
         );
-        list.member("key_list", &mut self.key_list, "Whether a list of keys requires the level `list`.");
+        list.field("key_list", &mut self.key_list, "Whether a list of keys requires the level `list`.");
         list.require(&["mode"]);
     }
 }
@@ -42,25 +42,25 @@ impl Object<'_> for ModeRequest {
 impl Object<'_> for Authorization {
     const IGNORES_UNKNOWN: bool = true;
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("Resource", &mut self.resource, "The kind of resource: key, service, node, …");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("Resource", &mut self.resource, "The kind of resource: key, service, node, …");
         list.one_of("Access", &mut self.access, &["read", "list", "write"], "The level of access.");
-        list.member("Segment", &mut self.segment, "The name of the resource.");
+        list.field("Segment", &mut self.segment, "The name of the resource.");
     }
 }
 
 /// Returns the newest state, or without a leader the state of this node. Operators look around during an outage, too.
-async fn known(context: &Context) -> Result<View, ApiError> {
-    let consistency = if context.contact().known_leader { Consistency::Leader } else { Consistency::Stale };
+async fn newest_view(context: &Context) -> Result<View, ApiError> {
+    let consistency = if context.leader_contact().known_leader { Consistency::Leader } else { Consistency::Stale };
     context.view(consistency).await
 }
 
-async fn answer(context: &Context) -> Result<ModeResponse, ApiError> {
-    let view = known(context).await?;
+async fn mode_response(context: &Context) -> Result<ModeResponse, ApiError> {
+    let view = newest_view(context).await?;
     let cluster = Sha256::digest(context.cluster.consensus.identity().cluster_id);
     let administration = if view.is_local_admin_only()? { Administration::Hosts } else { Administration::Everyone };
     Ok(ModeResponse {
-        mode: shown_mode(view.acl_mode()?),
+        mode: api_mode(view.acl_mode()?),
         bootstrapped: view.acl_bootstrapped()?.is_some(),
         administration,
         key_list: view.acl_key_list()?,
@@ -69,16 +69,16 @@ async fn answer(context: &Context) -> Result<ModeResponse, ApiError> {
 }
 
 pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    Ok(request.serialized(&answer(context).await?))
+    Ok(request.respond_json(&mode_response(context).await?))
 }
 
 pub(super) async fn set(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let text = upload::read(body, REQUEST).await?;
-    let request: ModeRequest = object::read_own(&text)
+    let text = upload::read(body, REQUEST_LIMIT).await?;
+    let request: ModeRequest = object::read_native(&text)
         .map_err(|error| ApiError::bad_request(format!("{error}; send {{\"mode\": \"off\", \"watch\" or \"on\"}}")))?;
-    let now = answer(context).await?;
+    let now = mode_response(context).await?;
     if request == (ModeRequest { mode: now.mode, administration: None, key_list: None }) && now.mode == Mode::Off {
-        return Ok(api_request.serialized(&now));
+        return Ok(api_request.respond_json(&now));
     }
     may_set(context, api_request, now.mode).await?;
     let mode = match request.mode {
@@ -89,23 +89,23 @@ pub(super) async fn set(context: &Context, api_request: &ApiRequest<'_>, body: U
     if let Some(administration) = request.administration {
         let is_hosts_only = administration == Administration::Hosts;
         let what = format!("administration={administration:?}").to_lowercase();
-        setting(context, api_request, AclWrite::HostsOnly(is_hosts_only), what).await?;
+        write_setting(context, api_request, AclWrite::HostsOnly(is_hosts_only), what).await?;
     }
     if let Some(key_list) = request.key_list {
-        setting(context, api_request, AclWrite::KeyList(key_list), format!("key_list={key_list}")).await?;
+        write_setting(context, api_request, AclWrite::KeyList(key_list), format!("key_list={key_list}")).await?;
     }
-    setting(context, api_request, AclWrite::Mode(mode), format!("mode={}", request.mode.word())).await?;
+    write_setting(context, api_request, AclWrite::Mode(mode), format!("mode={}", request.mode.word())).await?;
     let begins_period = request.mode == Mode::Watch || (now.mode == Mode::Off && request.mode == Mode::On);
     // This read waits until this node has applied the new mode.
-    let now = answer(context).await?;
+    let now = mode_response(context).await?;
     if begins_period {
         context.cluster.access.refusals().clear(context.host.clock.wall().as_millis());
         clear_others(&context.cluster.consensus).await;
     }
-    Ok(api_request.serialized(&now))
+    Ok(api_request.respond_json(&now))
 }
 
-async fn setting(
+async fn write_setting(
     context: &Context,
     request: &ApiRequest<'_>,
     write: AclWrite<'_>,
@@ -125,19 +125,19 @@ pub(super) async fn may_set(context: &Context, request: &ApiRequest<'_>, now: Mo
         return Ok(());
     }
     if now != Mode::Off {
-        return Ok(context.fresh_guard(request).await?.require_strictly(Level::Write)?);
+        return Ok(context.fresh_guard(request).await?.require_acl(Level::Write)?);
     }
     Err(context.only_for_administrators(request, "switch access control on", ""))
 }
 
 pub(super) async fn refusals(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    drop(current(context).await?);
+    drop(current_view(context).await?);
     let own = context.cluster.access.refusals();
-    let own = Recorded { refusals: own.listed(), forgotten: own.forgotten(), since_ms: own.since_ms() };
-    let Collected { recorded, unreached } = collect(&context.cluster.consensus, own).await;
-    let mut response = request.serialized(&recorded.refusals);
-    response.headers_mut().insert(name::FORGOTTEN, HeaderValue::from(recorded.forgotten));
-    response.headers_mut().insert(name::UNREACHED, text_value(&unreached.join(", ")));
+    let own = RecordedRefusals { refusals: own.to_api(), forgotten: own.evicted(), since_ms: own.since_ms() };
+    let ClusterRefusals { recorded, unreached } = collect(&context.cluster.consensus, own).await;
+    let mut response = request.respond_json(&recorded.refusals);
+    response.headers_mut().insert(name::DROPPED_REFUSALS, HeaderValue::from(recorded.forgotten));
+    response.headers_mut().insert(name::UNREACHED_MEMBERS, text_value(&unreached.join(", ")));
     if let Some(since_ms) = recorded.since_ms {
         response.headers_mut().insert(name::RECORDED_SINCE, text_value(&rfc3339(since_ms)));
     }
@@ -145,7 +145,7 @@ pub(super) async fn refusals(context: &Context, request: &ApiRequest<'_>) -> Api
 }
 
 /// Parses a permission such as `key` and `read`.
-pub(super) fn right(resource: &str, access: &str) -> Result<(Resource, Level), ApiError> {
+pub(super) fn parse_permission(resource: &str, access: &str) -> Result<(Resource, Level), ApiError> {
     let unknown = |what: &str, word: &str| ApiError::bad_request(format!("{what} {word:?} is unknown"));
     let kind = Resource::from_word(resource).ok_or_else(|| unknown("Resource", resource))?;
     Ok((kind, Level::from_word(access).ok_or_else(|| unknown("Access", access))?))
@@ -153,23 +153,23 @@ pub(super) fn right(resource: &str, access: &str) -> Result<(Resource, Level), A
 
 /// Reports which of the listed permissions a token has. Consul's web interface calls this.
 pub(super) async fn authorize(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let view = known(context).await?;
+    let view = newest_view(context).await?;
     if view.acl_mode()? == AclMode::Off {
         return Err(ApiError::AclsDisabled);
     }
     // If the request has a token, its permissions are checked, even for an administrator on a host who asks about the permissions of
     // another client.
-    let shown =
-        rights::token(&request.query, request.headers).map(|token| Caller::of(Principal::Bearer(rights::hash(token))));
-    let guard = context.cluster.access.guard(shown.unwrap_or(request.asker), &view)?;
+    let shown = permissions::token(&request.query, request.headers)
+        .map(|token| Caller::of(Principal::Bearer(permissions::hash(token))));
+    let guard = context.cluster.access.guard(shown.unwrap_or(request.caller), &view)?;
     drop(view);
-    let text = upload::read(body, BODY).await?;
-    let questions: Vec<Authorization> = object::read(&text)
+    let text = upload::read(body, BODY_LIMIT).await?;
+    let requests: Vec<Authorization> = object::read(&text)
         .map_err(|wrong| ApiError::bad_request(format!("Failed to decode request body: {wrong}")))?;
-    let answered = questions.into_iter().map(|question| {
-        let (resource, level) = right(&question.resource, &question.access)?;
+    let answered = requests.into_iter().map(|question| {
+        let (resource, level) = parse_permission(&question.resource, &question.access)?;
         let allow = guard.allows(resource, question.segment.as_bytes(), level);
         Ok(Authorization { allow, ..question })
     });
-    Ok(request.serialized(&answered.collect::<Result<Vec<_>, ApiError>>()?))
+    Ok(request.respond_json(&answered.collect::<Result<Vec<_>, ApiError>>()?))
 }

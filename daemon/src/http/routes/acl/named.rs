@@ -1,7 +1,10 @@
 //! The requests about policies and roles: a path identifies them by id or by name, and names are unique.
 
 use super::body::Body as Wanted;
-use super::{answered, change, check_name, current, id_in_path, id_text, listed, requested, text};
+use super::{
+    check_name, current_view, id_in_path, id_text, list_response, propose_change, read_body, read_response,
+    requested_view,
+};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
@@ -12,24 +15,24 @@ use uuid::Uuid;
 /// The prefix of a path that ends with a name instead of an id.
 const BY_NAME: &[u8] = b"name/";
 /// The id of Consul's policy `builtin/global-read-only`, which a cluster has after an import.
-pub(super) const READ_ONLY: [u8; 16] = 2_u128.to_be_bytes();
+pub(super) const READ_ONLY_POLICY_ID: [u8; 16] = 2_u128.to_be_bytes();
 
 /// A policy or a role, as clients read it.
-pub(super) trait Named: Serialize + Sized + 'static {
+pub(super) trait NamedObject: Serialize + Sized + 'static {
     /// The kind in the audit and in error messages.
-    const WORD: &'static str;
+    const KIND: &'static str;
     /// The kind in Consul's error messages.
-    const TITLE: &'static str;
+    const KIND_TITLE: &'static str;
     /// The beginning of the error for an update of an object that does not exist.
-    const UNKNOWN: &'static str;
+    const UNKNOWN_ID_ERROR: &'static str;
     /// Returns the error for a read of an object that does not exist.
-    const ABSENT: fn() -> ApiError;
+    const NOT_FOUND: fn() -> ApiError;
     /// Parses the body of a request.
-    const WANTED: fn(&[u8]) -> Result<Wanted, ApiError>;
+    const PARSE_BODY: fn(&[u8]) -> Result<Wanted, ApiError>;
     const DELETION: fn([u8; 16]) -> AclWrite<'static>;
 
     fn check_name(name: &str) -> Result<(), ApiError> {
-        check_name(Self::TITLE, name)
+        check_name(Self::KIND_TITLE, name)
     }
 
     /// Returns the id for a new one with this name.
@@ -50,55 +53,55 @@ pub(super) trait Named: Serialize + Sized + 'static {
     fn write<'w>(view: &View, id: [u8; 16], wanted: &'w Wanted) -> Result<AclWrite<'w>, ApiError>;
 }
 
-pub(super) async fn read<N: Named>(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = requested(context, request).await?;
-    let id = match request.rest.strip_prefix(BY_NAME) {
+pub(super) async fn read<N: NamedObject>(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let view = requested_view(context, request).await?;
+    let id = match request.path_suffix.strip_prefix(BY_NAME) {
         Some(name) => N::id_of(&view, &String::from_utf8_lossy(name))?,
-        None => id_in_path(request.rest).ok(),
+        None => id_in_path(request.path_suffix).ok(),
     };
     let found = id.map(|id| N::find(&view, id)).transpose()?.flatten();
-    answered(context, request, &view, &found.ok_or_else(N::ABSENT)?)
+    read_response(context, request, &view, &found.ok_or_else(N::NOT_FOUND)?)
 }
 
-pub(super) async fn list<N: Named>(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    listed(context, request, requested(context, request).await?, N::all).await
+pub(super) async fn list<N: NamedObject>(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    list_response(context, request, requested_view(context, request).await?, N::all).await
 }
 
-pub(super) async fn create<N: Named>(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted = N::WANTED(&text(context, body).await?)?;
+pub(super) async fn create<N: NamedObject>(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let wanted = N::PARSE_BODY(&read_body(context, body).await?)?;
     if !wanted.id.is_empty() {
-        let (title, word) = (N::TITLE, N::WORD);
+        let (title, word) = (N::KIND_TITLE, N::KIND);
         return Err(ApiError::refused(format!("Cannot specify the {title} ID when creating a new {word}")));
     }
-    let id = N::new_id(&current(context).await?, &wanted.name)?;
+    let id = N::new_id(&current_view(context).await?, &wanted.name)?;
     put::<N>(context, request, &wanted, id, true).await
 }
 
-pub(super) async fn update<N: Named>(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted = N::WANTED(&text(context, body).await?)?;
-    let id = id_in_path(request.rest)?;
+pub(super) async fn update<N: NamedObject>(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let wanted = N::PARSE_BODY(&read_body(context, body).await?)?;
+    let id = id_in_path(request.path_suffix)?;
     if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(id)) {
-        return Err(ApiError::bad_request(format!("{} ID in URL and payload do not match", N::TITLE)));
+        return Err(ApiError::bad_request(format!("{} ID in URL and payload do not match", N::KIND_TITLE)));
     }
-    if N::find(&current(context).await?, id)?.is_none() {
-        return Err(ApiError::refused(format!("{} {}", N::UNKNOWN, id_text(id))));
+    if N::find(&current_view(context).await?, id)?.is_none() {
+        return Err(ApiError::refused(format!("{} {}", N::UNKNOWN_ID_ERROR, id_text(id))));
     }
     put::<N>(context, request, &wanted, id, false).await
 }
 
-async fn put<N: Named>(
+async fn put<N: NamedObject>(
     context: &Context,
     request: &ApiRequest<'_>,
     wanted: &Wanted,
     id: [u8; 16],
     is_new: bool,
 ) -> ApiResult {
-    let title = N::TITLE;
+    let title = N::KIND_TITLE;
     N::check_name(&wanted.name)?;
     // A role has none.
     check_rules(&wanted.rules)?;
     let write = {
-        let view = current(context).await?;
+        let view = current_view(context).await?;
         if N::id_of(&view, &wanted.name)?.is_some_and(|known| known != id) {
             let text = format!("Invalid {title}: A {title} with Name {:?} already exists", wanted.name);
             return Err(ApiError::refused(text));
@@ -107,10 +110,10 @@ async fn put<N: Named>(
     };
     // The state has no row for the built-in policy.
     let is_there = |view: &View| Ok(is_new || (id != MANAGEMENT && N::name_of(view, id)?.is_some()));
-    let what = format!("{} {} {}", N::WORD, wanted.name, if is_new { "created" } else { "changed" });
-    change(context, request, &write, what, is_there).await?;
-    let found = N::find(&current(context).await?, id)?;
-    Ok(request.serialized(&found.ok_or(ApiError::UnknownToken)?))
+    let what = format!("{} {} {}", N::KIND, wanted.name, if is_new { "created" } else { "changed" });
+    propose_change(context, request, &write, what, is_there).await?;
+    let found = N::find(&current_view(context).await?, id)?;
+    Ok(request.respond_json(&found.ok_or(ApiError::UnknownToken)?))
 }
 
 /// Refuses rules that cannot be stored. The state machine checks the size only after it has parsed them, and all writes wait for that.
@@ -125,15 +128,17 @@ fn check_rules(rules: &str) -> Result<(), ApiError> {
 }
 
 /// Deletes a policy or a role. Also returns true if it does not exist, as Consul does.
-pub(super) async fn delete<N: Named>(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let (view, id) = (current(context).await?, id_in_path(request.rest)?);
+pub(super) async fn delete<N: NamedObject>(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let (view, id) = (current_view(context).await?, id_in_path(request.path_suffix)?);
     let name = match N::name_of(&view, id)? {
-        Some(name) if id == READ_ONLY => return Err(ApiError::refused(format!("the policy {name} cannot be deleted"))),
+        Some(name) if id == READ_ONLY_POLICY_ID => {
+            return Err(ApiError::refused(format!("the policy {name} cannot be deleted")));
+        }
         name => name.unwrap_or_else(|| id_text(id)),
     };
     drop(view);
-    let what = format!("{} {name} deleted", N::WORD);
-    change(context, request, &N::DELETION(id), what, |_| Ok(true)).await?;
+    let what = format!("{} {name} deleted", N::KIND);
+    propose_change(context, request, &N::DELETION(id), what, |_| Ok(true)).await?;
     Ok(request.json(b"true".to_vec()))
 }
 

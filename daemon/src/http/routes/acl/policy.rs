@@ -1,7 +1,7 @@
 //! Policies: named sets of rules.
 
 use super::body::{Body as Wanted, PolicyBody};
-use super::named::{Named, READ_ONLY};
+use super::named::{NamedObject, READ_ONLY_POLICY_ID};
 use super::{check_name, hash, id_text};
 use crate::go_format::object;
 use crate::http::protocol::error::ApiError;
@@ -9,7 +9,7 @@ use konsul_api::acl::Policy;
 use konsul_state::{AclPolicy, AclWrite, Index, MANAGEMENT, MANAGEMENT_NAME, MANAGEMENT_RULES, Row, StateError, View};
 use uuid::Uuid;
 
-fn shown(row: &Row<AclPolicy<'_>>) -> Policy {
+fn to_api(row: &Row<AclPolicy<'_>>) -> Policy {
     let AclPolicy { id, name, description, rules, datacenters } = &row.value;
     let policy = Policy {
         id: id_text(*id),
@@ -35,23 +35,23 @@ fn management() -> Row<AclPolicy<'static>> {
     Row { value, create_index: Index::new(1), modify_index: Index::new(1) }
 }
 
-impl Named for Policy {
-    const WORD: &'static str = "policy";
-    const TITLE: &'static str = "Policy";
-    const UNKNOWN: &'static str = "Invalid Policy: cannot find policy";
-    const ABSENT: fn() -> ApiError = || ApiError::UnknownToken;
-    const WANTED: fn(&[u8]) -> Result<Wanted, ApiError> = |text| Ok(object::read::<PolicyBody>(text)?.0);
+impl NamedObject for Policy {
+    const KIND: &'static str = "policy";
+    const KIND_TITLE: &'static str = "Policy";
+    const UNKNOWN_ID_ERROR: &'static str = "Invalid Policy: cannot find policy";
+    const NOT_FOUND: fn() -> ApiError = || ApiError::UnknownToken;
+    const PARSE_BODY: fn(&[u8]) -> Result<Wanted, ApiError> = |text| Ok(object::read::<PolicyBody>(text)?.0);
     const DELETION: fn([u8; 16]) -> AclWrite<'static> = AclWrite::DeletePolicy;
 
     /// Also accepts one slash after the first character.
     fn check_name(name: &str) -> Result<(), ApiError> {
-        check_name(Self::TITLE, &name.replacen('/', "-", usize::from(!name.starts_with('/'))))
+        check_name(Self::KIND_TITLE, &name.replacen('/', "-", usize::from(!name.starts_with('/'))))
     }
 
     /// Clients link to the read-only policy by its well-known id.
     fn new_id(view: &View, name: &str) -> Result<[u8; 16], StateError> {
-        let is_read_only = name == "builtin/global-read-only" && view.acl_policy(&READ_ONLY)?.is_none();
-        Ok(if is_read_only { READ_ONLY } else { Uuid::new_v4().into_bytes() })
+        let is_read_only = name == "builtin/global-read-only" && view.acl_policy(&READ_ONLY_POLICY_ID)?.is_none();
+        Ok(if is_read_only { READ_ONLY_POLICY_ID } else { Uuid::new_v4().into_bytes() })
     }
 
     fn name_of(view: &View, id: [u8; 16]) -> Result<Option<String>, StateError> {
@@ -64,13 +64,13 @@ impl Named for Policy {
     }
 
     fn find(view: &View, id: [u8; 16]) -> Result<Option<Policy>, ApiError> {
-        if id == MANAGEMENT { Ok(Some(shown(&management()))) } else { Ok(view.acl_policy(&id)?.as_ref().map(shown)) }
+        if id == MANAGEMENT { Ok(Some(to_api(&management()))) } else { Ok(view.acl_policy(&id)?.as_ref().map(to_api)) }
     }
 
     fn all(view: &View) -> Result<Vec<Policy>, ApiError> {
         let rows = view.acl_policies()?;
         let without_rules = |policy: Policy| Policy { rules: String::new(), ..policy };
-        Ok(std::iter::once(shown(&management())).chain(rows.iter().map(shown)).map(without_rules).collect())
+        Ok(std::iter::once(to_api(&management())).chain(rows.iter().map(to_api)).map(without_rules).collect())
     }
 
     fn write<'w>(_: &View, id: [u8; 16], wanted: &'w Wanted) -> Result<AclWrite<'w>, ApiError> {

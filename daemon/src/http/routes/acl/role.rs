@@ -2,17 +2,17 @@
 
 use super::body::{Body as Wanted, RoleBody};
 use super::linked;
-use super::named::Named;
-use super::{ListFilter, absent, hash, id_text, listed, requested};
+use super::named::NamedObject;
+use super::{ListFilter, absent, hash, id_text, list_response, requested_view};
 use crate::go_format::object;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use konsul_api::acl::{Policy, Role};
 use konsul_state::{AclRole, AclWrite, Row, StateError, View};
 
-fn shown(view: &View, row: &Row<AclRole<'_>>) -> Result<Role, ApiError> {
+fn to_api(view: &View, row: &Row<AclRole<'_>>) -> Result<Role, ApiError> {
     let value = &row.value;
-    let (service_identities, node_identities) = linked::shown(&value.identities);
+    let (service_identities, node_identities) = linked::to_api(&value.identities);
     let role = Role {
         id: id_text(value.id),
         name: value.name.to_owned(),
@@ -33,15 +33,15 @@ pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResu
         roles.retain(|role| policy.accepts(role.policies.iter().map(|link| &link.id)));
         Ok(roles)
     };
-    listed(context, request, requested(context, request).await?, list).await
+    list_response(context, request, requested_view(context, request).await?, list).await
 }
 
-impl Named for Role {
-    const WORD: &'static str = "role";
-    const TITLE: &'static str = "Role";
-    const UNKNOWN: &'static str = "cannot find role";
-    const ABSENT: fn() -> ApiError = absent;
-    const WANTED: fn(&[u8]) -> Result<Wanted, ApiError> = |text| Ok(object::read::<RoleBody>(text)?.0);
+impl NamedObject for Role {
+    const KIND: &'static str = "role";
+    const KIND_TITLE: &'static str = "Role";
+    const UNKNOWN_ID_ERROR: &'static str = "cannot find role";
+    const NOT_FOUND: fn() -> ApiError = absent;
+    const PARSE_BODY: fn(&[u8]) -> Result<Wanted, ApiError> = |text| Ok(object::read::<RoleBody>(text)?.0);
     const DELETION: fn([u8; 16]) -> AclWrite<'static> = AclWrite::DeleteRole;
 
     fn name_of(view: &View, id: [u8; 16]) -> Result<Option<String>, StateError> {
@@ -53,15 +53,15 @@ impl Named for Role {
     }
 
     fn find(view: &View, id: [u8; 16]) -> Result<Option<Role>, ApiError> {
-        view.acl_role(&id)?.map(|row| shown(view, &row)).transpose()
+        view.acl_role(&id)?.map(|row| to_api(view, &row)).transpose()
     }
 
     fn all(view: &View) -> Result<Vec<Role>, ApiError> {
-        view.acl_roles()?.iter().map(|row| shown(view, row)).collect()
+        view.acl_roles()?.iter().map(|row| to_api(view, row)).collect()
     }
 
     fn write<'w>(view: &View, id: [u8; 16], wanted: &'w Wanted) -> Result<AclWrite<'w>, ApiError> {
-        let policies = linked::ids::<Policy>(view, &wanted.policies)?;
+        let policies = linked::resolve_ids::<Policy>(view, &wanted.policies)?;
         let identities = linked::identities(&wanted.services, &wanted.nodes)?;
         let Wanted { name, description, .. } = wanted;
         Ok(AclWrite::Role(AclRole { id, name, description, policies, identities }))

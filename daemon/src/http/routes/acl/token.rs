@@ -2,16 +2,19 @@
 
 use super::body::{Body as Wanted, Expiry, ImportedLogin};
 use super::linked;
-use super::named::Named as _;
-use super::{ListFilter, answered, change, current, hash, id_in_path, id_text, listed, mode, requested, text};
-use crate::cluster::identity::{AuthorityError, SecretSealer};
+use super::named::NamedObject as _;
+use super::{
+    ListFilter, current_view, hash, id_in_path, id_text, list_response, mode, propose_change, read_body, read_response,
+    requested_view,
+};
+use crate::cluster::identity::{ClusterCaError, SecretSealer};
 use crate::go_format::object;
 use crate::http::context::{ApiRequest, Context};
+use crate::http::permissions;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::protocol::upload::Upload;
-use crate::http::rights;
 use crate::telemetry::chain;
 use hyper::Response;
 use konsul_api::acl::{ExpandedToken, Link, Policy, Role, Token};
@@ -26,15 +29,16 @@ pub(super) const IMPORTED: &str = "imported";
 /// Replaces a secret in responses.
 const HIDDEN: &str = "<hidden>";
 /// The secret of the token that applies to clients without a token.
-const ANYBODY: &str = "anonymous";
+const ANONYMOUS_SECRET: &str = "anonymous";
 /// How long a token may be valid that expires.
-pub(super) const TTL: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(24 * 60 * 60);
+pub(super) const TOKEN_TTL_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(60)..=Duration::from_secs(24 * 60 * 60);
 
 /// The parts of an existing token that an update keeps.
 #[derive(Debug, Clone)]
-struct Before {
+struct PreservedFields {
     secret: [u8; 32],
-    sealed: Vec<u8>,
+    sealed_secret: Vec<u8>,
     is_local: bool,
     created_ms: u64,
     expires_ms: u64,
@@ -42,11 +46,11 @@ struct Before {
     create_index: u64,
 }
 
-pub(super) fn shown(view: &View, row: &AclToken<'_>) -> Result<Token, ApiError> {
-    let (service_identities, node_identities) = linked::shown(&row.identities);
+pub(super) fn to_api(view: &View, row: &AclToken<'_>) -> Result<Token, ApiError> {
+    let (service_identities, node_identities) = linked::to_api(&row.identities);
     let token = Token {
         accessor_id: id_text(row.accessor),
-        secret_id: if row.accessor == ANONYMOUS { ANYBODY } else { HIDDEN }.to_owned(),
+        secret_id: if row.accessor == ANONYMOUS { ANONYMOUS_SECRET } else { HIDDEN }.to_owned(),
         description: row.description.to_owned(),
         policies: linked::links::<Policy>(view, &row.policies)?,
         roles: linked::links::<Role>(view, &row.roles)?,
@@ -65,56 +69,56 @@ pub(super) fn shown(view: &View, row: &AclToken<'_>) -> Result<Token, ApiError> 
 pub(super) fn anonymous() -> AclToken<'static> {
     AclToken {
         accessor: ANONYMOUS,
-        secret: rights::hash(ANYBODY.as_bytes()),
+        secret: permissions::hash(ANONYMOUS_SECRET.as_bytes()),
         description: "Anonymous Token",
         ..AclToken::default()
     }
 }
 
-fn find(view: &View, accessor: [u8; 16]) -> Result<Option<(Token, Before)>, ApiError> {
+fn find(view: &View, accessor: [u8; 16]) -> Result<Option<(Token, PreservedFields)>, ApiError> {
     let row = view.acl_token(&accessor)?;
     let (value, create_index, modify_index) = match row {
         Some(row) => (row.value, row.create_index.get(), row.modify_index.get()),
         None if accessor == ANONYMOUS => (anonymous(), 1, 1),
         None => return Ok(None),
     };
-    let token = Token { create_index, modify_index, ..shown(view, &value)? };
-    let AclToken { secret, sealed, is_local, created_ms, expires_ms, method, .. } = value;
-    let (sealed, method) = (sealed.to_vec(), method.to_owned());
-    let before = Before { secret, sealed, is_local, created_ms, expires_ms, method, create_index };
+    let token = Token { create_index, modify_index, ..to_api(view, &value)? };
+    let AclToken { secret, sealed: sealed_secret, is_local, created_ms, expires_ms, method, .. } = value;
+    let (sealed_secret, method) = (sealed_secret.to_vec(), method.to_owned());
+    let before = PreservedFields { secret, sealed_secret, is_local, created_ms, expires_ms, method, create_index };
     Ok(Some((token, before)))
 }
 
 pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let is_own = request.rest == b"self";
-    if !is_own && request.options.seen.is_some() {
+    let is_own = request.path_suffix == b"self";
+    if !is_own && request.options.seen_index.is_some() {
         // A client without the permission gets its error before the wait.
-        context.fresh_guard(request).await?.require_strictly(Level::Read)?;
+        context.fresh_guard(request).await?.require_acl(Level::Read)?;
     }
-    let view = requested(context, request).await?;
-    let guard = context.cluster.access.guard(request.asker, &view)?;
+    let view = requested_view(context, request).await?;
+    let guard = context.cluster.access.guard(request.caller, &view)?;
     let accessor = if is_own {
         let accessor = guard.accessor().filter(|accessor| *accessor != ANONYMOUS).ok_or(ApiError::UnknownToken)?;
         let (token, _) = find(&view, accessor)?.ok_or(ApiError::UnknownToken)?;
         // The state has no plain secret, so the response repeats the one that the client sent.
-        let shown = rights::token(&request.query, request.headers).unwrap_or_default();
+        let shown = permissions::token(&request.query, request.headers).unwrap_or_default();
         let token = Token { secret_id: String::from_utf8_lossy(shown).into_owned(), ..token };
         return Ok(uncached(reply(context, request, &view, token)?));
     } else {
-        guard.require_strictly(Level::Read)?;
-        id_in_path(request.rest)?
+        guard.require_acl(Level::Read)?;
+        id_in_path(request.path_suffix)?
     };
     let (token, before) = find(&view, accessor)?.ok_or(ApiError::UnknownToken)?;
-    if guard.require_strictly(Level::Write).is_err() {
+    if guard.require_acl(Level::Write).is_err() {
         return reply(context, request, &view, token);
     }
-    Ok(uncached(reply(context, request, &view, revealed(context, token, accessor, &before.sealed))?))
+    Ok(uncached(reply(context, request, &view, with_secret(context, token, accessor, &before.sealed_secret))?))
 }
 
 /// Returns the token, with its roles and policies if the client asks for them.
 fn reply(context: &Context, request: &ApiRequest<'_>, view: &View, token: Token) -> ApiResult {
     if !request.query.has("expanded") {
-        return answered(context, request, view, &token);
+        return read_response(context, request, view, &token);
     }
     let id = |link: &Link| id_in_path(link.id.as_bytes());
     let mut roles = Vec::new();
@@ -128,16 +132,16 @@ fn reply(context: &Context, request: &ApiRequest<'_>, view: &View, token: Token)
         }
     }
     let (default_policy, resolved_by) = ("deny".to_owned(), request.node_name.to_owned());
-    answered(context, request, view, &ExpandedToken { policies, roles, default_policy, resolved_by, token })
+    read_response(context, request, view, &ExpandedToken { policies, roles, default_policy, resolved_by, token })
 }
 
 /// Adds the secret for clients that may manage tokens, because Terraform reads it this way. Works only where the sealed copy can be opened:
 /// on voters of a cluster that has its own certificate authority.
-fn revealed(context: &Context, token: Token, accessor: [u8; 16], sealed: &[u8]) -> Token {
-    let Some(authority) = context.cluster.certificates.authority.as_ref().filter(|_| !sealed.is_empty()) else {
+fn with_secret(context: &Context, token: Token, accessor: [u8; 16], sealed: &[u8]) -> Token {
+    let Some(ca) = context.cluster.certificates.ca.as_ref().filter(|_| !sealed.is_empty()) else {
         return token;
     };
-    match SecretSealer::of(authority).open(sealed, &purpose(accessor)) {
+    match SecretSealer::of(ca).open(sealed, &sealing_context(accessor)) {
         Ok(secret) => Token { secret_id: String::from_utf8_lossy(&secret).into_owned(), ..token },
         Err(error) => {
             tracing::debug!(error = chain(&error), "a secret cannot be shown by this node");
@@ -147,29 +151,29 @@ fn revealed(context: &Context, token: Token, accessor: [u8; 16], sealed: &[u8]) 
 }
 
 /// Returns the token with this description, and its secret. The caller checks the permission.
-pub(crate) async fn with_description(context: &Context, description: &str) -> Result<Token, ApiError> {
-    let view = current(context).await?;
+pub(crate) async fn find_by_description(context: &Context, description: &str) -> Result<Token, ApiError> {
+    let view = current_view(context).await?;
     let rows = view.acl_tokens()?;
     let row = &rows.iter().find(|row| row.value.description == description).ok_or(ApiError::UnknownToken)?.value;
-    Ok(revealed(context, shown(&view, row)?, row.accessor, row.sealed))
+    Ok(with_secret(context, to_api(&view, row)?, row.accessor, row.sealed))
 }
 
 /// Returns a sealed copy of the secret for clients that may manage tokens, or nothing on a node that could not open it.
-pub(super) async fn sealed(context: &Context, secret: &str, accessor: [u8; 16]) -> Result<Vec<u8>, ApiError> {
-    let Some(authority) = &context.cluster.certificates.authority else { return Ok(Vec::new()) };
-    match SecretSealer::of(authority).seal(secret.as_bytes(), &purpose(accessor)).await {
-        Err(AuthorityError::None | AuthorityError::NoSealingKey { .. }) => Ok(Vec::new()),
+pub(super) async fn seal_secret(context: &Context, secret: &str, accessor: [u8; 16]) -> Result<Vec<u8>, ApiError> {
+    let Some(ca) = &context.cluster.certificates.ca else { return Ok(Vec::new()) };
+    match SecretSealer::of(ca).seal(secret.as_bytes(), &sealing_context(accessor)).await {
+        Err(ClusterCaError::NoCa | ClusterCaError::NoSealingKey { .. }) => Ok(Vec::new()),
         sealed => sealed.map_err(|error| ApiError::refused(format!("seal the secret: {}", chain(&error)))),
     }
 }
 
 /// The context that a sealed secret is bound to.
-fn purpose(accessor: [u8; 16]) -> Vec<u8> {
+fn sealing_context(accessor: [u8; 16]) -> Vec<u8> {
     [b"acl token".as_slice(), &accessor].concat()
 }
 
 pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = requested(context, request).await?;
+    let view = requested_view(context, request).await?;
     let [policy, role, method, service] =
         ["policy", "role", "authmethod", "servicename"].map(|name| ListFilter::of(request, name));
     let list = move |view: &View| {
@@ -190,12 +194,12 @@ pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResu
         }
         Ok(tokens)
     };
-    listed(context, request, view, list).await
+    list_response(context, request, view, list).await
 }
 
 /// Returns a response that contains a secret.
-pub(super) fn secret(request: &ApiRequest<'_>, answer: &impl serde::Serialize) -> Response<Body> {
-    uncached(request.serialized(answer))
+pub(super) fn secret_response(request: &ApiRequest<'_>, response: &impl serde::Serialize) -> Response<Body> {
+    uncached(request.respond_json(response))
 }
 
 /// Marks a response as one that no cache may store.
@@ -205,18 +209,18 @@ fn uncached(mut response: Response<Body>) -> Response<Body> {
 }
 
 pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let text = text(context, body).await?;
-    let wanted = Wanted::token(&text)?;
+    let text = read_body(context, body).await?;
+    let wanted = Wanted::parse_token(&text)?;
     let ImportedLogin { mut method } =
         if request.query.has(IMPORTED) { object::read(&text)? } else { ImportedLogin::default() };
     // The client of a method that could not be imported keeps its token, but cannot log out.
-    if !method.is_empty() && current(context).await?.acl_method(&method)?.is_none() {
+    if !method.is_empty() && current_view(context).await?.acl_method(&method)?.is_none() {
         method.clear();
     }
-    make(context, request, &wanted, method).await
+    create_token(context, request, &wanted, method).await
 }
 
-async fn make(context: &Context, request: &ApiRequest<'_>, wanted: &Wanted, method: String) -> ApiResult {
+async fn create_token(context: &Context, request: &ApiRequest<'_>, wanted: &Wanted, method: String) -> ApiResult {
     let uuid = |text: &str, what: &str| match text {
         "" => Ok(Uuid::new_v4()),
         text => {
@@ -227,25 +231,25 @@ async fn make(context: &Context, request: &ApiRequest<'_>, wanted: &Wanted, meth
     let secret_id = match wanted.secret.as_str() {
         "" => Uuid::new_v4().to_string(),
         // Before 1.4, and for its first token, Consul also used secrets that are not UUIDs. Clients keep using them after an import.
-        text if request.query.has(IMPORTED) && ![HIDDEN, ANYBODY].contains(&text) => text.to_owned(),
+        text if request.query.has(IMPORTED) && ![HIDDEN, ANONYMOUS_SECRET].contains(&text) => text.to_owned(),
         // The secret is stored as it was given, because the client will send it in this form.
         text => uuid(text, "SecretID").map(|_| text.to_owned())?,
     };
     let created_ms = context.host.clock.wall().as_millis();
-    let before = Before {
-        secret: rights::hash(secret_id.as_bytes()),
-        sealed: sealed(context, &secret_id, accessor.into_bytes()).await?,
+    let before = PreservedFields {
+        secret: permissions::hash(secret_id.as_bytes()),
+        sealed_secret: seal_secret(context, &secret_id, accessor.into_bytes()).await?,
         is_local: wanted.local,
         created_ms,
         expires_ms: expiration(wanted.expiry, created_ms)?,
         method,
         create_index: 0,
     };
-    if find(&current(context).await?, accessor.into_bytes())?.is_some() {
+    if find(&current_view(context).await?, accessor.into_bytes())?.is_some() {
         return Err(ApiError::refused("Invalid Token: AccessorID is already in use"));
     }
     let token = put(context, request, wanted, accessor.into_bytes(), &before).await?;
-    Ok(secret(request, &Token { secret_id, ..token }))
+    Ok(secret_response(request, &Token { secret_id, ..token }))
 }
 
 /// Returns when the new token expires, in milliseconds since 1970; 0 means never.
@@ -256,7 +260,7 @@ fn expiration(expiry: Option<Expiry>, now_ms: u64) -> Result<u64, ApiError> {
         Some(Expiry::At(_)) => Err(ApiError::refused("ExpirationTime cannot be before CreateTime")),
         Some(Expiry::After(nanos)) => {
             let ttl = u64::try_from(nanos).map(Duration::from_nanos).ok();
-            let ttl = ttl.filter(|ttl| TTL.contains(ttl));
+            let ttl = ttl.filter(|ttl| TOKEN_TTL_RANGE.contains(ttl));
             let ttl = ttl.ok_or_else(|| ApiError::refused("Expiration TTL must be between 1m0s and 24h0m0s"))?;
             Ok(now_ms.saturating_add(konsul_api::time::millis(ttl)))
         }
@@ -264,34 +268,34 @@ fn expiration(expiry: Option<Expiry>, now_ms: u64) -> Result<u64, ApiError> {
 }
 
 pub(super) async fn update(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted = text(context, body).await?;
-    if let Some(accessor) = request.rest.strip_suffix(b"/clone") {
+    let wanted = read_body(context, body).await?;
+    if let Some(accessor) = request.path_suffix.strip_suffix(b"/clone") {
         return clone(context, request, accessor, &wanted).await;
     }
-    let wanted = Wanted::token(&wanted)?;
-    let accessor = id_in_path(request.rest)?;
+    let wanted = Wanted::parse_token(&wanted)?;
+    let accessor = id_in_path(request.path_suffix)?;
     if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(accessor)) {
         return Err(ApiError::bad_request("Token Accessor ID in URL and payload do not match"));
     }
-    let found = find(&current(context).await?, accessor)?;
+    let found = find(&current_view(context).await?, accessor)?;
     let unknown = || ApiError::refused(format!("Cannot find token {:?}", id_text(accessor)));
     let (token, before) = found.ok_or_else(unknown)?;
     let is_kept = ["", HIDDEN].contains(&wanted.secret.as_str()) || wanted.secret == token.secret_id;
-    if !is_kept && rights::hash(wanted.secret.as_bytes()) != before.secret {
+    if !is_kept && permissions::hash(wanted.secret.as_bytes()) != before.secret {
         return Err(ApiError::refused("Changing a tokens SecretID is not permitted"));
     }
     if wanted.expiry.is_some_and(|expiry| expiry != Expiry::At(before.expires_ms)) {
         return Err(ApiError::refused("Cannot change expiration time"));
     }
     let token = put(context, request, &wanted, accessor, &before).await?;
-    Ok(secret(request, &revealed(context, token, accessor, &before.sealed)))
+    Ok(secret_response(request, &with_secret(context, token, accessor, &before.sealed_secret)))
 }
 
 /// Creates another token with the same permissions and the same expiry.
 async fn clone(context: &Context, request: &ApiRequest<'_>, accessor: &[u8], body: &[u8]) -> ApiResult {
-    let found = find(&current(context).await?, id_in_path(accessor)?)?;
+    let found = find(&current_view(context).await?, id_in_path(accessor)?)?;
     let (token, before) = found.ok_or(ApiError::UnknownToken)?;
-    let given = if body.trim_ascii().is_empty() { Wanted::default() } else { Wanted::token(body)? };
+    let given = if body.trim_ascii().is_empty() { Wanted::default() } else { Wanted::parse_token(body)? };
     let wanted = Wanted {
         description: if given.description.is_empty() { token.description } else { given.description },
         policies: token.policies,
@@ -302,7 +306,7 @@ async fn clone(context: &Context, request: &ApiRequest<'_>, accessor: &[u8], bod
         expiry: (before.expires_ms != 0).then_some(Expiry::At(before.expires_ms)),
         ..Wanted::default()
     };
-    make(context, request, &wanted, String::new()).await
+    create_token(context, request, &wanted, String::new()).await
 }
 
 async fn put(
@@ -310,17 +314,17 @@ async fn put(
     request: &ApiRequest<'_>,
     wanted: &Wanted,
     accessor: [u8; 16],
-    before: &Before,
+    before: &PreservedFields,
 ) -> Result<Token, ApiError> {
-    let (row, answer) = {
-        let view = current(context).await?;
+    let (row, response) = {
+        let view = current_view(context).await?;
         let row = AclToken {
             accessor,
             secret: before.secret,
-            sealed: &before.sealed,
+            sealed: &before.sealed_secret,
             description: &wanted.description,
-            policies: linked::ids::<Policy>(&view, &wanted.policies)?,
-            roles: linked::ids::<Role>(&view, &wanted.roles)?,
+            policies: linked::resolve_ids::<Policy>(&view, &wanted.policies)?,
+            roles: linked::resolve_ids::<Role>(&view, &wanted.roles)?,
             identities: if accessor == ANONYMOUS && (!wanted.services.is_empty() || !wanted.nodes.is_empty()) {
                 return Err(ApiError::refused("the anonymous token cannot have identities; use a policy"));
             } else if accessor == ANONYMOUS {
@@ -333,36 +337,36 @@ async fn put(
             expires_ms: before.expires_ms,
             method: &before.method,
         };
-        let answer = shown(&view, &row)?;
-        (row, answer)
+        let response = to_api(&view, &row)?;
+        (row, response)
     };
     let what = format!("token {} {}", id_text(accessor), if before.create_index == 0 { "created" } else { "changed" });
     let is_there = |view: &View| {
         let is_same = |row: Row<AclToken<'_>>| row.value.secret == before.secret;
         Ok(before.create_index == 0 || accessor == ANONYMOUS || view.acl_token(&accessor)?.is_some_and(is_same))
     };
-    let index = change(context, request, &AclWrite::Token(row), what, is_there).await?;
+    let index = propose_change(context, request, &AclWrite::Token(row), what, is_there).await?;
     let create_index = if before.create_index == 0 { index.get() } else { before.create_index };
-    Ok(Token { create_index, modify_index: index.get(), ..answer })
+    Ok(Token { create_index, modify_index: index.get(), ..response })
 }
 
 /// Deletes a token. Also returns true if it does not exist, as Consul does.
 pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    drop(current(context).await?);
-    let accessor = id_in_path(request.rest)?;
+    drop(current_view(context).await?);
+    let accessor = id_in_path(request.path_suffix)?;
     let what = format!("token {} deleted", id_text(accessor));
-    change(context, request, &AclWrite::DeleteToken(accessor), what, |_| Ok(true)).await?;
+    propose_change(context, request, &AclWrite::DeleteToken(accessor), what, |_| Ok(true)).await?;
     Ok(request.json(b"true".to_vec()))
 }
 
 /// Lists the tokens that grant a given permission, for questions such as "which tokens can read this key?".
-pub(super) async fn who(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = current(context).await?;
-    let right = request.query.text("right");
-    let (resource, access) = right.split_once(':').ok_or_else(|| {
+pub(super) async fn list_by_permission(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let view = current_view(context).await?;
+    let permission = request.query.text("right");
+    let (resource, access) = permission.split_once(':').ok_or_else(|| {
         ApiError::bad_request("specify a permission, as in ?right=key:read&name=app/color".to_owned())
     })?;
-    let (resource, level) = mode::right(resource, access)?;
+    let (resource, level) = mode::parse_permission(resource, access)?;
     let name = request.query.first("name").unwrap_or_default().to_vec();
     let datacenter = request.datacenter.to_owned();
     let now_ms = context.host.clock.wall().as_millis();
@@ -377,10 +381,10 @@ pub(super) async fn who(context: &Context, request: &ApiRequest<'_>) -> ApiResul
             let Some(holder) = view.acl_resolve(secret, &datacenter)? else { continue };
             let is_valid = holder.expires_ms == 0 || now_ms < holder.expires_ms;
             if is_valid && holder.permissions.allows(resource, &name, level) {
-                tokens.push(Token { secret_id: String::new(), ..shown(view, &row)? });
+                tokens.push(Token { secret_id: String::new(), ..to_api(view, &row)? });
             }
         }
         Ok(tokens)
     };
-    listed(context, request, view, list).await
+    list_response(context, request, view, list).await
 }

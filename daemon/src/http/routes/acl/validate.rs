@@ -1,7 +1,7 @@
 //! Checks a policy or a role without storing it, so that a client finds all mistakes before its first write.
 
-use super::named::Named;
-use super::{linked, text};
+use super::named::NamedObject;
+use super::{linked, read_body};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
@@ -9,7 +9,7 @@ use konsul_api::acl::{Policy, Role};
 use konsul_state::{AclPolicy, AclRole, Encode, MANAGEMENT_NAME, ROW_BYTES_MAX, Rule, encoded};
 
 pub(super) async fn policy(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted = Policy::WANTED(&text(context, body).await?)?;
+    let wanted = Policy::PARSE_BODY(&read_body(context, body).await?)?;
     Policy::check_name(&wanted.name).map_err(invalid)?;
     if wanted.name == MANAGEMENT_NAME {
         return Err(ApiError::bad_request("the built-in policy cannot be changed"));
@@ -23,12 +23,12 @@ pub(super) async fn policy(context: &Context, request: &ApiRequest<'_>, body: Up
 
 /// Returns the role as it was parsed. Its links are not resolved, because the client may be about to create their policies.
 pub(super) async fn role(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted = Role::WANTED(&text(context, body).await?)?;
+    let wanted = Role::PARSE_BODY(&read_body(context, body).await?)?;
     Role::check_name(&wanted.name).map_err(invalid)?;
     let identities = linked::identities(&wanted.services, &wanted.nodes).map_err(invalid)?;
     let policies = vec![[0; 16]; wanted.policies.len()];
     check_size(&AclRole { id: [0; 16], name: &wanted.name, description: &wanted.description, policies, identities })?;
-    Ok(request.serialized(&Role {
+    Ok(request.respond_json(&Role {
         name: wanted.name,
         description: wanted.description,
         policies: wanted.policies,

@@ -4,29 +4,29 @@ use crate::checks::ChecksError;
 use crate::http::change::Change;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::protocol::headers::nothing;
+use crate::http::protocol::headers::empty_ok;
 use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::servers::{AgentContext, HostChange, Sought};
+use crate::http::servers::{AgentContext, HostChange, ServiceOrCheck};
 
 /// A definition becomes at most one row of the catalog, and JSON takes more space than the row.
-const DEFINITION: Limit = Limit { bytes_max: 512 << 10, advice: "Use shorter texts, or several registrations." };
+const DEFINITION_LIMIT: Limit = Limit { bytes_max: 512 << 10, advice: "Use shorter texts, or several registrations." };
 
 /// Reads the changes that a request describes.
 pub(crate) async fn read(request: &ApiRequest<'_>, body: Upload) -> Result<Vec<Change>, ApiError> {
-    Change::requested(request.uri, &upload::read(body, DEFINITION).await?)
+    Change::from_request(request.uri, &upload::read(body, DEFINITION_LIMIT).await?)
 }
 
 /// Makes the changes if the client has the permission for all of them.
-pub(crate) async fn make(context: AgentContext<'_>, request: &ApiRequest<'_>, changes: &[Change]) -> ApiResult {
+pub(crate) async fn apply(context: AgentContext<'_>, request: &ApiRequest<'_>, changes: &[Change]) -> ApiResult {
     let wanted: Vec<HostChange<'_>> = changes.iter().map(HostChange::Requested).collect();
-    context.servers.allow(request, &wanted).await?;
+    context.servers.authorize_changes(request, &wanted).await?;
     for change in changes {
-        make_one(context, request, change).await?;
+        apply_one(context, request, change).await?;
     }
-    Ok(nothing())
+    Ok(empty_ok())
 }
 
-async fn make_one(context: AgentContext<'_>, request: &ApiRequest<'_>, change: &Change) -> Result<(), ApiError> {
+async fn apply_one(context: AgentContext<'_>, request: &ApiRequest<'_>, change: &Change) -> Result<(), ApiError> {
     let AgentContext { agent, servers, .. } = context;
     match change {
         Change::RegisterService { service, replaces_checks } => {
@@ -36,18 +36,18 @@ async fn make_one(context: AgentContext<'_>, request: &ApiRequest<'_>, change: &
         // Deregistering what exists on no host succeeds, as in Consul 1.8.
         Change::DeregisterService(id) => {
             if !agent.deregister_service(id).await? {
-                servers.refuse_elsewhere(request, Sought::Service(id)).await?;
+                servers.refuse_other_host(request, ServiceOrCheck::Service(id)).await?;
             }
         }
         Change::DeregisterCheck(id) => {
             if !agent.deregister_check(id).await? {
-                servers.refuse_elsewhere(request, Sought::Check(id)).await?;
+                servers.refuse_other_host(request, ServiceOrCheck::Check(id)).await?;
             }
         }
         Change::Report { check_id, status, output } => {
             let reported = agent.report(check_id, *status, output).await;
             if let Err(ChecksError::NoCheck { id }) = &reported {
-                servers.refuse_elsewhere(request, Sought::Check(id)).await?;
+                servers.refuse_other_host(request, ServiceOrCheck::Check(id)).await?;
             }
             reported?;
         }

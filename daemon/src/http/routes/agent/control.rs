@@ -1,11 +1,11 @@
 //! Requests about this node and its cluster: the members, reload, leave, join, force-leave, and setting tokens, as far as they apply to this
 //! node.
 
-use super::{consul_files, encoded, marked};
+use super::{consul_files, encoded, mark_if_filtered};
 use crate::http::context::ApiRequest;
-use crate::http::filter::{Budget, Filter, MATCHING_MAX, MEMBER};
+use crate::http::filter::{Budget, Filter, MATCH_TIME_MAX, MEMBER};
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::protocol::headers::nothing;
+use crate::http::protocol::headers::empty_ok;
 use crate::http::protocol::query::parse_bool;
 use crate::http::servers::{AgentContext, PEER_ADDRESS_TAG};
 use konsul_api::agent::AgentMember;
@@ -14,25 +14,25 @@ use konsul_api::agent::AgentMember;
 pub(super) async fn reload(context: AgentContext<'_>) -> ApiResult {
     let mut mistakes = consul_files::convert().await;
     mistakes.extend(context.agent.request_reload().await.err());
-    if mistakes.is_empty() { Ok(nothing()) } else { Err(ApiError::refused(mistakes.join("\n"))) }
+    if mistakes.is_empty() { Ok(empty_ok()) } else { Err(ApiError::refused(mistakes.join("\n"))) }
 }
 
 /// Removes this node from its cluster and stops it. Fails if the other members need the node.
 pub(super) async fn leave(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     context.servers.remove(request, None).await?;
-    Ok(nothing())
+    Ok(empty_ok())
 }
 
 /// Succeeds if the address or name belongs to a member, because all members know each other already. A new node joins with a token instead.
 pub(super) async fn join(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let wanted = String::from_utf8_lossy(request.rest);
+    let wanted = String::from_utf8_lossy(request.path_suffix);
     let is_wanted = |AgentMember { name, addr, port, tags, .. }: &AgentMember| {
         let host = wanted.strip_suffix(&format!(":{port}")).unwrap_or(&wanted);
         let mut addresses = std::iter::once(addr).chain(tags.get(PEER_ADDRESS_TAG));
         *name == wanted || addresses.any(|addr| *addr == wanted || addr == host.trim_matches(['[', ']']))
     };
     if context.servers.members(request).await?.iter().any(is_wanted) {
-        return Ok(nothing());
+        return Ok(empty_ok());
     }
     Err(ApiError::refused(format!(
         "{wanted} is not a member of this cluster. Nodes join with a token: run `konsulctl cluster generate-token` \
@@ -46,8 +46,8 @@ pub(super) async fn token(context: AgentContext<'_>, request: &ApiRequest<'_>) -
     if !context.servers.has_access_control(request).await? {
         return Err(ApiError::AclsDisabled);
     }
-    if [&b"agent"[..], b"acl_agent_token"].contains(&request.rest) {
-        return Ok(nothing());
+    if [&b"agent"[..], b"acl_agent_token"].contains(&request.path_suffix) {
+        return Ok(empty_ok());
     }
     Err(ApiError::refused(
         "nodes identify themselves by certificates and need no token; only clients use tokens. To change the default \
@@ -63,26 +63,26 @@ pub(super) async fn force_leave(context: AgentContext<'_>, request: &ApiRequest<
             "wan is not supported, because Konsul has one datacenter; no member was removed",
         ));
     }
-    context.servers.remove(request, Some(&String::from_utf8_lossy(request.rest))).await?;
-    Ok(nothing())
+    context.servers.remove(request, Some(&String::from_utf8_lossy(request.path_suffix))).await?;
+    Ok(empty_ok())
 }
 
 pub(super) async fn describe(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    Ok(request.serialized(&context.servers.describe().await?))
+    Ok(request.respond_json(&context.servers.describe().await?))
 }
 
 pub(super) async fn members(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let mut members = context.servers.members(request).await?;
-    let filter = Filter::of(request, MEMBER)?;
-    let guard = context.servers.known_rights(request).await?;
+    let filter = Filter::from_request(request, MEMBER)?;
+    let guard = context.servers.cached_permissions(request).await?;
     members.retain(|member| guard.shows_node(&member.name));
     if !request.query.text("wan").is_empty() {
         members.iter_mut().for_each(|member| member.name = format!("{}.{}", member.name, request.datacenter));
     }
     members.sort_by(|a, b| a.name.cmp(&b.name));
-    let Some(filter) = filter else { return Ok(marked(request.serialized(&members), &guard)) };
+    let Some(filter) = filter else { return Ok(mark_if_filtered(request.respond_json(&members), &guard)) };
     let write = move || {
-        let mut budget = Budget::new(MATCHING_MAX);
+        let mut budget = Budget::new(MATCH_TIME_MAX);
         let mut accepted = Vec::new();
         for member in members {
             if filter.accepts(&encoded(&member), &mut budget)? {
@@ -91,5 +91,5 @@ pub(super) async fn members(context: AgentContext<'_>, request: &ApiRequest<'_>)
         }
         Ok(encoded(&accepted))
     };
-    Ok(marked(request.written(context.workers, write).await?, &guard))
+    Ok(mark_if_filtered(request.large_json(context.workers, write).await?, &guard))
 }

@@ -1,11 +1,11 @@
 //! `/v1/agent/health/service/*`: the aggregated status of a service of this host, for load balancers that query the host.
 
-use super::service::described;
+use super::service::to_api;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiResult, status};
 use crate::http::protocol::headers::{self, name, value};
-use crate::http::routes::catalog::checks::aggregated;
+use crate::http::routes::catalog::checks::aggregated_status;
 use crate::http::servers::AgentContext;
 use hyper::header::ACCEPT;
 use hyper::{Response, StatusCode};
@@ -22,21 +22,21 @@ fn code(aggregated: &str) -> StatusCode {
 }
 
 /// Returns whether this is a check of the service or of its host.
-fn counts_for(check: &Check<'_>, service: &Service<'_>) -> bool {
+fn applies_to(check: &Check<'_>, service: &Service<'_>) -> bool {
     check.service_id.is_empty() || check.service_id.eq_ignore_ascii_case(service.id)
 }
 
 /// Returns the service with its own checks and those of the host.
 fn health_of(checks: &[Row<Check<'_>>], service: &Service<'_>) -> AgentHealth {
-    let counted = checks.iter().map(|row| &row.value).filter(|check| counts_for(check, service));
+    let counted = checks.iter().map(|row| &row.value).filter(|check| applies_to(check, service));
     AgentHealth {
-        aggregated_status: aggregated(counted.clone()).to_owned(),
-        service: Some(described(service)),
-        checks: Some(counted.map(shown).collect()),
+        aggregated_status: aggregated_status(counted.clone()).to_owned(),
+        service: Some(to_api(service)),
+        checks: Some(counted.map(check_to_api).collect()),
     }
 }
 
-fn shown(check: &Check<'_>) -> AgentHealthCheck {
+fn check_to_api(check: &Check<'_>) -> AgentHealthCheck {
     let tags = check.service_tags.iter().flatten().map(|tag| (*tag).to_owned()).collect();
     AgentHealthCheck {
         node: check.node.to_owned(),
@@ -59,11 +59,11 @@ fn wants_text(request: &ApiRequest<'_>) -> bool {
 }
 
 /// Returns the response with its status code. The reason is in a header, and is the whole body if the client asked for text.
-fn answer(request: &ApiRequest<'_>, code: StatusCode, reason: &str, json: &impl serde::Serialize) -> Response<Body> {
+fn respond(request: &ApiRequest<'_>, code: StatusCode, reason: &str, json: &impl serde::Serialize) -> Response<Body> {
     let mut response = if wants_text(request) {
         headers::ok(value::RAW, Body::from(reason.as_bytes().to_vec()))
     } else {
-        request.serialized(json)
+        request.respond_json(json)
     };
     *response.status_mut() = code;
     response.headers_mut().insert(name::REASON, headers::text_value(reason));
@@ -75,14 +75,18 @@ pub(super) async fn by_id(context: AgentContext<'_>, request: &ApiRequest<'_>) -
     let own = context.agent.own_service(&id).await?;
     let services = own.services()?;
     if let Some(row) = services.iter().find(|row| row.value.id.eq_ignore_ascii_case(&id)) {
-        context.servers.rights(request).await?.require(Resource::Service, row.value.name.as_bytes(), Level::Read)?;
+        context.servers.permissions(request).await?.require(
+            Resource::Service,
+            row.value.name.as_bytes(),
+            Level::Read,
+        )?;
         let health = health_of(&own.checks()?, &row.value);
-        return Ok(answer(request, code(&health.aggregated_status), &health.aggregated_status, &health));
+        return Ok(respond(request, code(&health.aggregated_status), &health.aggregated_status, &health));
     }
     let nobody = AgentHealth { aggregated_status: "critical".to_owned(), service: None, checks: None };
     let reason = format!("ServiceId {id} not found");
     // Consul 1.8 returns JSON here, even if the client asked for text.
-    let mut response = if wants_text(request) { request.serialized(&reason) } else { request.serialized(&nobody) };
+    let mut response = if wants_text(request) { request.respond_json(&reason) } else { request.respond_json(&nobody) };
     *response.status_mut() = status::ABSENT;
     response.headers_mut().insert(name::REASON, headers::text_value(&reason));
     Ok(response)
@@ -91,15 +95,15 @@ pub(super) async fn by_id(context: AgentContext<'_>, request: &ApiRequest<'_>) -
 /// Returns the worst status of all instances with this name.
 pub(super) async fn by_name(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let wanted = request.name_in_path("Missing service Name")?;
-    let own = context.agent.own().await?;
-    context.servers.rights(request).await?.require(Resource::Service, wanted.as_bytes(), Level::Read)?;
+    let own = context.agent.own_rows().await?;
+    context.servers.permissions(request).await?.require(Resource::Service, wanted.as_bytes(), Level::Read)?;
     let (services, checks) = (own.services()?, own.checks()?);
     let named = services.iter().map(|row| &row.value).filter(|service| service.name.eq_ignore_ascii_case(&wanted));
     let healths: Vec<AgentHealth> = named.clone().map(|service| health_of(&checks, service)).collect();
     if healths.is_empty() {
-        return Ok(answer(request, status::ABSENT, &format!("ServiceName {wanted} Not Found"), &healths));
+        return Ok(respond(request, status::ABSENT, &format!("ServiceName {wanted} Not Found"), &healths));
     }
-    let of_any = |check: &&Check<'_>| named.clone().any(|service| counts_for(check, service));
-    let worst = aggregated(checks.iter().map(|row| &row.value).filter(of_any));
-    Ok(answer(request, code(worst), worst, &healths))
+    let of_any = |check: &&Check<'_>| named.clone().any(|service| applies_to(check, service));
+    let worst = aggregated_status(checks.iter().map(|row| &row.value).filter(of_any));
+    Ok(respond(request, code(worst), worst, &healths))
 }

@@ -9,9 +9,9 @@ use std::fs;
 use std::io;
 
 pub(super) fn show(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let failed = |source| ApiError::WorkFile { doing: "read about this host", dir: "/proc".to_owned(), source };
+    let failed = |source| ApiError::WorkFile { operation: "read about this host", dir: "/proc".to_owned(), source };
     let collected = context.host.clock.wall().as_millis().saturating_mul(1_000_000);
-    let answer = json!({
+    let response = json!({
         "Memory": memory(&read("/proc/meminfo").map_err(failed)?),
         "CPU": processors(&read("/proc/cpuinfo").map_err(failed)?),
         "Host": host(context).map_err(failed)?,
@@ -19,7 +19,7 @@ pub(super) fn show(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiRe
         "CollectionTime": collected,
         "Errors": null,
     });
-    Ok(request.serialized(&answer))
+    Ok(request.respond_json(&response))
 }
 
 fn read(path: &str) -> io::Result<String> {

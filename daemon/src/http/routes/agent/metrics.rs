@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 pub(super) fn show(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    context.servers.renew_metrics();
+    context.servers.update_metrics();
     let text = context.host.metrics.encode();
     let accepted = request.headers.get(ACCEPT).and_then(|types| types.to_str().ok()).unwrap_or_default();
     if request.query.text("format") == "prometheus" || accepted.contains("application/openmetrics-text") {
-        let text = context.host.limits.count_metrics(prometheus(&text).into_bytes())?;
-        return Ok(headers::ok(value::PROMETHEUS, Body::Whole(text)));
+        let text = context.host.limits.reserve_metrics(prometheus(&text).into_bytes())?;
+        return Ok(headers::ok(value::PROMETHEUS, Body::Full(text)));
     }
-    Ok(request.serialized(&consul(&text, context.host.clock.wall().as_millis())))
+    Ok(request.respond_json(&to_consul_json(&text, context.host.clock.wall().as_millis())))
 }
 
 /// Converts to the older text format, in which a counter has the same name as its samples and there is no end mark.
@@ -47,7 +47,7 @@ fn kinds(openmetrics: &str) -> BTreeMap<&str, &str> {
 }
 
 /// Converts to gauges, counters and histograms in three lists. A histogram is represented by its count and sum.
-fn consul(openmetrics: &str, now_ms: u64) -> Value {
+fn to_consul_json(openmetrics: &str, now_ms: u64) -> Value {
     let kinds = kinds(openmetrics);
     let (mut gauges, mut counters) = (Vec::new(), Vec::new());
     let mut samples: BTreeMap<(&str, &str), (f64, f64)> = BTreeMap::new();
@@ -57,9 +57,11 @@ fn consul(openmetrics: &str, now_ms: u64) -> Value {
         let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
         let kind = |suffix: &str| name.strip_suffix(suffix).filter(|name| kinds.contains_key(name));
         if kinds.get(name) == Some(&"gauge") {
-            gauges.push(json!({ "Name": name, "Value": number, "Labels": parsed(labels) }));
+            gauges.push(json!({ "Name": name, "Value": number, "Labels": parse_labels(labels) }));
         } else if let Some(counter) = kind("_total") {
-            counters.push(json!({ "Name": counter, "Count": whole(number), "Sum": number, "Labels": parsed(labels) }));
+            counters.push(
+                json!({ "Name": counter, "Count": round_count(number), "Sum": number, "Labels": parse_labels(labels) }),
+            );
         } else if let Some(histogram) = kind("_count") {
             samples.entry((histogram, labels)).or_default().0 = number;
         } else if let Some(histogram) = kind("_sum") {
@@ -68,7 +70,7 @@ fn consul(openmetrics: &str, now_ms: u64) -> Value {
     }
     let samples = samples.into_iter().map(|((name, labels), (count, sum))| {
         let mean = if count > 0.0 { sum / count } else { 0.0 };
-        json!({ "Name": name, "Count": whole(count), "Sum": sum, "Mean": mean, "Labels": parsed(labels) })
+        json!({ "Name": name, "Count": round_count(count), "Sum": sum, "Mean": mean, "Labels": parse_labels(labels) })
     });
     let timestamp = rfc3339(now_ms).replace('T', " ").replace('Z', " +0000 UTC");
     json!({
@@ -81,12 +83,12 @@ fn consul(openmetrics: &str, now_ms: u64) -> Value {
 }
 
 /// Rounds to an integer, because Consul's Go client reads counts into integers.
-fn whole(number: f64) -> u64 {
+fn round_count(number: f64) -> u64 {
     format!("{number:.0}").parse().unwrap_or_default()
 }
 
 /// Parses labels such as `a="b",c="d"}` into an object.
-fn parsed(labels: &str) -> Map<String, Value> {
+fn parse_labels(labels: &str) -> Map<String, Value> {
     let mut found = Map::new();
     let mut rest = labels;
     while let Some((name, behind)) = rest.split_once("=\"") {
@@ -128,12 +130,15 @@ mod tests {
     }
 
     #[test]
-    fn consul_has_a_list_for_each_kind() {
-        let answer = consul(TEXT, 0);
-        assert_eq!(answer["Timestamp"], "1970-01-01 00:00:00.000 +0000 UTC");
-        assert_eq!(answer["Gauges"], json!([{ "Name": "a_size", "Value": 3.5, "Labels": {} }]));
+    fn the_consul_format_has_a_list_for_each_metric_type() {
+        let response = to_consul_json(TEXT, 0);
+        assert_eq!(response["Timestamp"], "1970-01-01 00:00:00.000 +0000 UTC");
+        assert_eq!(response["Gauges"], json!([{ "Name": "a_size", "Value": 3.5, "Labels": {} }]));
         let labels = json!({ "code": "2\"0", "to": "x" });
-        assert_eq!(answer["Counters"], json!([{ "Name": "a_requests", "Count": 7, "Sum": 7.0, "Labels": labels }]));
-        assert_eq!(answer["Samples"], json!([{ "Name": "a_time", "Count": 2, "Sum": 4.0, "Mean": 2.0, "Labels": {} }]));
+        assert_eq!(response["Counters"], json!([{ "Name": "a_requests", "Count": 7, "Sum": 7.0, "Labels": labels }]));
+        assert_eq!(
+            response["Samples"],
+            json!([{ "Name": "a_time", "Count": 2, "Sum": 4.0, "Mean": 2.0, "Labels": {} }])
+        );
     }
 }

@@ -8,19 +8,21 @@ mod host;
 mod metrics;
 mod service;
 
-pub(super) use service::described;
+pub(super) use service::to_api;
 
 use crate::acl::Guard;
 use crate::checks::{CheckDefinition, ChecksError, OwnRows, ServiceDefinition};
 use crate::http::change::Report;
 use crate::http::context::ApiRequest;
-use crate::http::filter::{Budget, Field, Filter, MATCHING_MAX};
+use crate::http::filter::{Budget, Field, Filter, MATCH_TIME_MAX};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::protocol::json;
 use crate::http::protocol::query::{parse_bool, quoted};
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder, done};
+use crate::http::route::{
+    Acl, DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder, ready_future,
+};
 use crate::http::servers::AgentContext;
 use hyper::Response;
 use konsul_state::Resource;
@@ -60,11 +62,11 @@ pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/v1/agent/metrics", "Metrics in Consul's form, or in that of Prometheus")
         .acl(Acl::Read(Resource::Agent))
         .params(&[METRICS_FORMAT, PRETTY])
-        .handler(Handler::Agent(|context, request, _| done(metrics::show(context, request)))),
+        .handler(Handler::Agent(|context, request, _| ready_future(metrics::show(context, request)))),
     RouteBuilder::get("/v1/agent/host", "Memory, processors and disk of this host")
         .acl(Acl::Read(Resource::Operator))
         .params(&[PRETTY])
-        .handler(Handler::Agent(|context, request, _| done(host::show(context, request)))),
+        .handler(Handler::Agent(|context, request, _| ready_future(host::show(context, request)))),
     put("/v1/agent/service/register", "Register a service on this host, with its checks")
         .params(&[REPLACE, FILE_FORMAT])
         .body(RequestBody::Json { schema: ServiceDefinition::schema, is_required: true })
@@ -74,10 +76,10 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::Change),
     put("/v1/agent/service/maintenance/{id}", "Start or end the maintenance of a service of this host")
         .params(&[ID, ENABLE, REASON])
-        .handler(Handler::Agent(|context, request, _| Box::pin(service::maintain(context, request)))),
+        .handler(Handler::Agent(|context, request, _| Box::pin(service::service_maintenance(context, request)))),
     put("/v1/agent/maintenance", "Start or end the maintenance of this host")
         .params(&[ENABLE, REASON])
-        .handler(Handler::Agent(|context, request, _| Box::pin(service::maintain_node(context, request)))),
+        .handler(Handler::Agent(|context, request, _| Box::pin(service::node_maintenance(context, request)))),
     put("/v1/agent/check/register", "Register a check of this host, or of a service on it")
         .body(RequestBody::Json { schema: CheckDefinition::schema, is_required: true })
         .handler(Handler::Change),
@@ -112,9 +114,9 @@ pub(crate) const ROUTES: &[Route] = &[
     .handler(Handler::Agent(|context, request, _| Box::pin(control::token(context, request)))),
     RouteBuilder::get("/v1/agent/service/{id}", "Read a service of this host")
         .acl(Acl::CatalogRead)
-        .reads(Reads::Checked)
+        .reads(ReadParams::ValidatedOnly)
         .params(&[ID, HASH, DC, PRETTY])
-        .handler(Handler::Agent(|context, request, _| Box::pin(service::one(context, request)))),
+        .handler(Handler::Agent(|context, request, _| Box::pin(service::read_service(context, request)))),
 ];
 
 const ID: Param = Param::new("id", "The id, not the name.");
@@ -152,13 +154,13 @@ async fn by_id(
     elements: impl FnOnce(&OwnRows, &Guard) -> Result<Elements, ChecksError> + Send + 'static,
 ) -> ApiResult {
     // Read before the permissions: access control that is switched on together with new data must not miss any of it.
-    let own = context.agent.own().await?;
-    let guard = context.servers.rights(request).await?;
-    let filter = Filter::of(request, fields)?;
+    let own = context.agent.own_rows().await?;
+    let guard = context.servers.permissions(request).await?;
+    let filter = Filter::from_request(request, fields)?;
     let judge = guard.clone();
     let write = move || {
         let mut out = vec![b'{'];
-        let mut budget = Budget::new(MATCHING_MAX);
+        let mut budget = Budget::new(MATCH_TIME_MAX);
         for (id, element) in elements(&own, &judge)? {
             if let Some(filter) = &filter
                 && !filter.accepts(&element, &mut budget)?
@@ -175,21 +177,21 @@ async fn by_id(
         out.push(b'}');
         Ok::<_, ApiError>(out)
     };
-    Ok(marked(request.written(context.workers, write).await?, &guard))
+    Ok(mark_if_filtered(request.large_json(context.workers, write).await?, &guard))
 }
 
 /// Returns the list, and marks it if the guard has hidden some of its elements.
-fn marked(list: Response<Body>, guard: &Guard) -> Response<Body> {
-    if guard.has_hidden() { headers::shortened(list) } else { list }
+fn mark_if_filtered(list: Response<Body>, guard: &Guard) -> Response<Body> {
+    if guard.has_hidden() { headers::mark_filtered(list) } else { list }
 }
 
 /// Encodes a response as JSON.
-fn encoded(answer: &impl serde::Serialize) -> Vec<u8> {
-    serde_json::to_vec(answer).expect("wire types have string keys only and no failing serializer")
+fn encoded(response: &impl serde::Serialize) -> Vec<u8> {
+    serde_json::to_vec(response).expect("wire types have string keys only and no failing serializer")
 }
 
 /// Returns whether the request begins or ends maintenance.
-fn enable(request: &ApiRequest<'_>) -> Result<bool, ApiError> {
+fn enable_param(request: &ApiRequest<'_>) -> Result<bool, ApiError> {
     let text = request.query.first("enable").ok_or_else(|| ApiError::bad_request("Missing value for enable"))?;
     parse_bool(text).ok_or_else(|| ApiError::bad_request(format!("Invalid value for enable: {}", quoted(text))))
 }
@@ -199,13 +201,13 @@ impl From<ChecksError> for ApiError {
         match error {
             ChecksError::Catalog(error) => error.into(),
             ChecksError::Rows(error) => error.into(),
-            ChecksError::NoHost => ApiError::not_in_time(error.to_string()),
-            ChecksError::NoCheck { .. } => ApiError::absent(error.to_string()),
+            ChecksError::NoHost => ApiError::timed_out(error.to_string()),
+            ChecksError::NoCheck { .. } => ApiError::not_found(error.to_string()),
             ChecksError::NoService { .. }
-            | ChecksError::OfCluster { .. }
+            | ChecksError::Reserved { .. }
             | ChecksError::NoTtl { .. }
             | ChecksError::OtherHost { .. }
-            | ChecksError::Scripts => ApiError::refused(error.to_string()),
+            | ChecksError::ScriptsDisabled => ApiError::refused(error.to_string()),
         }
     }
 }

@@ -1,13 +1,13 @@
 //! Services and checks of this host: listing and maintenance.
 
-use super::{by_id, enable, encoded};
+use super::{by_id, enable_param, encoded};
 use crate::acl::Guard;
 use crate::checks::{ChecksError, OwnRows};
 use crate::http::change::Change;
 use crate::http::context::ApiRequest;
 use crate::http::filter::{CHECK, SERVICE};
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::protocol::headers::{self, name, nothing};
+use crate::http::protocol::headers::{self, empty_ok, name};
 use crate::http::read::blocking::with_jitter;
 use crate::http::routes::catalog::json::{self, NoTags};
 use crate::http::servers::{AgentContext, HostChange};
@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout_at};
 
 /// Converts a service to the form in which Consul's agent returns it.
-pub(crate) fn described(service: &Service<'_>) -> AgentService {
+pub(crate) fn to_api(service: &Service<'_>) -> AgentService {
     let texts = |texts: &Vec<&str>| texts.iter().map(|text| (*text).to_owned()).collect();
     let pairs = service.meta.iter().flatten();
     let tagged = service.tagged_addresses.iter().flatten();
@@ -45,7 +45,7 @@ pub(super) async fn list(context: AgentContext<'_>, request: &ApiRequest<'_>) ->
     let elements = |own: &OwnRows, guard: &Guard| {
         let services = own.services()?;
         let shown = services.iter().filter(|row| guard.shows_service(row.value.name));
-        Ok(shown.map(|row| (row.value.id.to_owned(), encoded(&described(&row.value)))).collect())
+        Ok(shown.map(|row| (row.value.id.to_owned(), encoded(&to_api(&row.value)))).collect())
     };
     by_id(context, request, SERVICE, elements).await
 }
@@ -64,29 +64,29 @@ pub(super) async fn checks(context: AgentContext<'_>, request: &ApiRequest<'_>) 
 }
 
 /// Returns the service with its content hash, which clients use to wait for a change.
-fn hashed(own: &OwnRows, id: &str) -> Result<Option<(String, AgentService)>, ChecksError> {
+fn service_with_hash(own: &OwnRows, id: &str) -> Result<Option<(String, AgentService)>, ChecksError> {
     let services = own.services()?;
     let Some(row) = services.iter().find(|row| row.value.id.eq_ignore_ascii_case(id)) else { return Ok(None) };
-    let service = described(&row.value);
+    let service = to_api(&row.value);
     let hash = hex(&Sha256::digest(encoded(&service))[..8]);
     Ok(Some((hash.clone(), AgentService { content_hash: Some(hash), ..service })))
 }
 
 /// Returns one service. With `?hash=`, waits as long as the content has this hash.
-pub(super) async fn one(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let (id, seen) = (String::from_utf8_lossy(request.rest), request.query.text("hash"));
+pub(super) async fn read_service(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    let (id, seen) = (String::from_utf8_lossy(request.path_suffix), request.query.text("hash"));
     let mut changes = context.agent.changes();
     let until = Instant::now() + with_jitter(request.options.wait);
     loop {
-        let found = hashed(&context.agent.own_service(&id).await?, &id)?;
+        let found = service_with_hash(&context.agent.own_service(&id).await?, &id)?;
         let Some((hash, service)) = found else {
-            return Err(ApiError::absent(format!("unknown service ID: {id}")));
+            return Err(ApiError::not_found(format!("unknown service ID: {id}")));
         };
-        let rights = context.servers.known_rights(request).await?;
-        rights.require(Resource::Service, service.service.as_bytes(), Level::Read)?;
+        let permissions = context.servers.cached_permissions(request).await?;
+        permissions.require(Resource::Service, service.service.as_bytes(), Level::Read)?;
         let is_over = seen.is_empty() || hash != seen || Instant::now() >= until || context.stop.is_cancelled();
         if is_over {
-            let mut response = request.serialized(&service);
+            let mut response = request.respond_json(&service);
             response.headers_mut().insert(name::CONTENT_HASH, headers::text_value(&hash));
             return Ok(response);
         }
@@ -98,24 +98,24 @@ pub(super) async fn one(context: AgentContext<'_>, request: &ApiRequest<'_>) -> 
     }
 }
 
-pub(super) async fn maintain(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn service_maintenance(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let id = request.name_in_path("Missing service ID")?;
     // This needs the same permission as to remove the service.
     let removal = Change::DeregisterService(id.clone());
-    context.servers.allow(request, &[HostChange::Requested(&removal)]).await?;
+    context.servers.authorize_changes(request, &[HostChange::Requested(&removal)]).await?;
     let reason = request.query.text("reason");
-    match context.agent.maintain_service(&id, enable(request)?.then_some(&reason)).await {
-        Err(ChecksError::NoService { id }) => Err(ApiError::absent(format!("No service registered with ID {id:?}"))),
+    match context.agent.maintain_service(&id, enable_param(request)?.then_some(&reason)).await {
+        Err(ChecksError::NoService { id }) => Err(ApiError::not_found(format!("No service registered with ID {id:?}"))),
         done => {
             done?;
-            Ok(nothing())
+            Ok(empty_ok())
         }
     }
 }
 
-pub(super) async fn maintain_node(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let (enable, reason) = (enable(request)?, request.query.text("reason"));
-    context.servers.allow(request, &[HostChange::Maintenance]).await?;
+pub(super) async fn node_maintenance(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    let (enable, reason) = (enable_param(request)?, request.query.text("reason"));
+    context.servers.authorize_changes(request, &[HostChange::Maintenance]).await?;
     context.agent.maintain_node(enable.then_some(&reason)).await?;
-    Ok(nothing())
+    Ok(empty_ok())
 }

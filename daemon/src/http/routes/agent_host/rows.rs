@@ -1,11 +1,11 @@
 //! The rows of the catalog about an agent. It keeps a copy of them, and writes them through any member.
 
-use crate::acl::{Caller, Missing, Principal};
+use crate::acl::{Caller, MissingPermission, Principal};
 use crate::checks::{rows_hash, subscribe};
 use crate::cluster::agent_copies::AgentProcess;
-use crate::cluster::catalog_address::is_of_one_host;
-use crate::cluster::identity::Authority;
-use crate::http::agent_contacts::{CONNECTIONS_PER_HOST_MAX, Contacts};
+use crate::cluster::catalog_address::is_unicast;
+use crate::cluster::identity::ClusterCa;
+use crate::http::agent_contacts::{CONNECTIONS_PER_HOST_MAX, ClusterInfo};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult, status};
@@ -30,13 +30,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// How long a request waits for a change if the host does not show that it is alive. The host then sends the next one. Hosts show it
 /// every 2.5 seconds, and programs before 0.3.0 only by requests.
-const WAIT_MAX: Duration = Duration::from_secs(3);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long this node may take to apply a committed change. It takes milliseconds, unless this node is far behind.
-const APPLIED_WITHIN: Duration = Duration::from_secs(5);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The servers know within this time whether a host is a copy, unless the leader changes.
-const DECIDED_WITHIN: Duration = Duration::from_secs(8);
+const COPY_DETECTION_TIMEOUT: Duration = Duration::from_secs(8);
 /// A registration contains one service and its checks.
-const WRITE: Limit = Limit { bytes_max: 1 << 20, advice: "Use shorter texts, or several registrations." };
+const WRITE_LIMIT: Limit = Limit { bytes_max: 1 << 20, advice: "Use shorter texts, or several registrations." };
 
 /// The role that limits the services of agents.
 const ROLE: &str = "konsul-agents";
@@ -50,23 +50,23 @@ struct HashedRows {
 
 /// Returns the rows as soon as they differ from those that the host has. While it waits, the host shows that it is alive. Refused if the host
 /// is a copy.
-pub(super) async fn changed(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn watch_rows(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let process = process_of(request)?;
     context.cluster.liveness.heartbeat(request.node_name, process);
     tokio::select! {
         biased;
-        error = until_copy(context, request, process) => Err(error),
+        error = until_copy_detected(context, request, process) => Err(error),
         response = changed_rows(context, request, process) => response,
     }
 }
 
 /// Answers as soon as the host is known not to be a copy. A copy must not change anything, because the rows belong to the first host.
-pub(super) async fn first(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn confirm_original(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let process = process_of(request)?;
     tokio::select! {
-        error = until_copy(context, request, process) => Err(error),
-        () = context.cluster.liveness.until_first(request.node_name, process) => Ok(headers::nothing()),
-        () = sleep(DECIDED_WITHIN) => {
+        error = until_copy_detected(context, request, process) => Err(error),
+        () = context.cluster.liveness.until_original(request.node_name, process) => Ok(headers::empty_ok()),
+        () = sleep(COPY_DETECTION_TIMEOUT) => {
             let text = "the cluster does not know yet whether this host is a copy of another one; retry later";
             Err(ApiError::no_cluster(text))
         }
@@ -82,7 +82,7 @@ fn process_of(request: &ApiRequest<'_>) -> Result<AgentProcess, ApiError> {
 }
 
 /// Waits until this process is known to run on a copy, and returns the error for it.
-async fn until_copy(context: &Context, request: &ApiRequest<'_>, process: AgentProcess) -> ApiError {
+async fn until_copy_detected(context: &Context, request: &ApiRequest<'_>, process: AgentProcess) -> ApiError {
     let host = request.node_name;
     context.cluster.liveness.until_copy(host, process).await;
     let text = format!(
@@ -96,13 +96,13 @@ async fn changed_rows(context: &Context, request: &ApiRequest<'_>, process: Agen
     let (consensus, host) = (&context.cluster.consensus, request.node_name);
     let hash = request.query.first("hash").unwrap_or_default();
     let mut changes = subscribe(consensus.watches(), host);
-    let mut due = pin!(until_due(context, request, process));
+    let mut due = pin!(until_response_due(context, request, process));
     loop {
         // Only the hash is kept while the host waits, because it may have many rows.
         let same = {
             let rows = read(context, host).await?;
             if rows.hash.as_bytes() != hash {
-                return with_rows(context, request, rows);
+                return rows_response(context, request, rows);
             }
             rows.hash
         };
@@ -110,7 +110,7 @@ async fn changed_rows(context: &Context, request: &ApiRequest<'_>, process: Agen
             () = changes.next() => {}
             due = &mut due => {
                 due?;
-                return answer(context, &same, headers::response(status::UNCHANGED, Body::EMPTY));
+                return with_cluster_info(context, &same, headers::response(status::UNCHANGED, Body::EMPTY));
             }
         }
     }
@@ -118,24 +118,28 @@ async fn changed_rows(context: &Context, request: &ApiRequest<'_>, process: Agen
 
 /// Returns when the host needs a response although its rows have not changed: because it has to know other contacts, because it does not
 /// show that it is alive, or because this server stops.
-async fn until_due(context: &Context, request: &ApiRequest<'_>, process: AgentProcess) -> Result<(), ApiError> {
+async fn until_response_due(
+    context: &Context,
+    request: &ApiRequest<'_>,
+    process: AgentProcess,
+) -> Result<(), ApiError> {
     let (consensus, began) = (&context.cluster.consensus, Instant::now());
     let contacts = request.query.uint("contacts")?;
     let mut heard = began;
     loop {
         let is_alive = tokio::select! {
-            () = alive(request) => true,
-            () = sleep_until(heard + WAIT_MAX) => false,
+            () = next_heartbeat(request) => true,
+            () = sleep_until(heard + HEARTBEAT_TIMEOUT) => false,
             () = context.stop.cancelled() => false,
             () = raft::until_outpaced(consensus) => false,
         };
         // A node that may not be read cannot say that nothing has changed. The leader does not hear the hosts of a member that is cut off, so
         // they have to look for another one. So do the hosts of a member that is outpaced.
         consensus.permit(Consistency::Stale).await?;
-        if !context.contact().known_leader || raft::is_outpaced(consensus) {
+        if !context.leader_contact().known_leader || raft::is_outpaced(consensus) {
             return Err(ReadError::NoLeader { waited_ms: millis(heard.elapsed()) }.into());
         }
-        if !is_alive || contacts != Some(context.contacts.get(|| contacts_of(context))?.number()) {
+        if !is_alive || contacts != Some(context.cluster_info.get(|| read_cluster_info(context))?.fingerprint()) {
             return Ok(());
         }
         heard = Instant::now();
@@ -145,7 +149,7 @@ async fn until_due(context: &Context, request: &ApiRequest<'_>, process: AgentPr
 }
 
 /// Returns when the host shows that it is alive. This needs no waker, because the connection then polls the response.
-async fn alive(request: &ApiRequest<'_>) {
+async fn next_heartbeat(request: &ApiRequest<'_>) {
     let was_shown = || request.client.agent().is_some_and(|host| host.is_alive.swap(false, Ordering::Relaxed));
     poll_fn(|_| if was_shown() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
@@ -153,7 +157,7 @@ async fn alive(request: &ApiRequest<'_>) {
 /// Writes a change of the host, and returns its rows with this change.
 pub(super) async fn write(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let (consensus, host) = (&context.cluster.consensus, request.node_name);
-    let body = upload::read(body, WRITE).await?;
+    let body = upload::read(body, WRITE_LIMIT).await?;
     let Ok(Command::Catalog(write)) = Command::decode(&body) else {
         return Err(ApiError::bad_request("the body is not a change of the catalog"));
     };
@@ -161,8 +165,8 @@ pub(super) async fn write(context: &Context, request: &ApiRequest<'_>, body: Upl
     let view = consensus.state().view()?;
     // Behind NAT, a host that has not chosen its address proposes one that other hosts cannot reach.
     let from = request.client.address().map(|from| from.to_canonical());
-    let is_allowed = |ip| from == Some(ip) || (request.query.has("chosen") && is_of_one_host(ip));
-    let known = view.node(host)?.map(|row| moved(row.value, &write, is_allowed));
+    let is_allowed = |ip| from == Some(ip) || (request.query.has("chosen") && is_unicast(ip));
+    let known = view.node(host)?.map(|row| with_new_address(row.value, &write, is_allowed));
     if !may_write(host, known.as_ref(), &write) {
         return Err(ApiError::forbidden("a host may only change its own services and checks, and not its identity"));
     }
@@ -170,11 +174,11 @@ pub(super) async fn write(context: &Context, request: &ApiRequest<'_>, body: Upl
         check_role(&consensus.state().view()?, request.datacenter, service.name)?;
     }
     let written = consensus.propose(&write).await.map_err(ApiError::conflict_if_refused)?;
-    if timeout(APPLIED_WITHIN, consensus.watches().applied_at_least(written.index)).await.is_err() {
+    if timeout(APPLY_TIMEOUT, consensus.watches().applied_at_least(written.index)).await.is_err() {
         let index = written.index.get();
         tracing::warn!(index, host, "a change of a host is committed and not yet seen here");
     }
-    let mut response = with_rows(context, request, read(context, host).await?)?;
+    let mut response = rows_response(context, request, read(context, host).await?)?;
     let existed = if written.outcome { value::TRUE } else { value::FALSE };
     response.headers_mut().insert(name::EXISTED, existed);
     headers::index(response.headers_mut(), written.index);
@@ -187,17 +191,18 @@ fn check_role(view: &View, datacenter: &str, service: &str) -> Result<(), ApiErr
     if view.acl_mode()? != AclMode::On {
         return Ok(());
     }
-    let rights = view.acl_role_permissions(ROLE, datacenter)?;
-    if rights.is_none_or(|rights| rights.allows(Resource::Service, service.as_bytes(), Level::Write)) {
+    let permissions = view.acl_role_permissions(ROLE, datacenter)?;
+    if permissions.is_none_or(|permissions| permissions.allows(Resource::Service, service.as_bytes(), Level::Write)) {
         return Ok(());
     }
     let text = format!("agents may not have the service {service}: the role `{ROLE}` lacks service:write");
-    let missing = Missing { resource: Resource::Service, name: service.into(), is_prefix: false, level: Level::Write };
+    let missing =
+        MissingPermission { resource: Resource::Service, name: service.into(), is_prefix: false, level: Level::Write };
     Err(ApiError::DeniedByServer { text, missing: Some(missing.to_string()) })
 }
 
 /// Returns the row of a host, with the new address in the write if the host may have it.
-fn moved<'n>(known: Node<'n>, write: &CatalogWrite<'n>, is_allowed: impl Fn(IpAddr) -> bool) -> Node<'n> {
+fn with_new_address<'n>(known: Node<'n>, write: &CatalogWrite<'n>, is_allowed: impl Fn(IpAddr) -> bool) -> Node<'n> {
     match write {
         CatalogWrite::Register(wanted) if wanted.node.address.parse().is_ok_and(is_allowed) => {
             Node { address: wanted.node.address, ..known }
@@ -238,37 +243,37 @@ async fn read(context: &Context, host: &str) -> Result<HashedRows, ApiError> {
 }
 
 /// Returns the rows. A host that names the newest change of its own copy only gets the rows that have changed since.
-fn with_rows(context: &Context, request: &ApiRequest<'_>, found: HashedRows) -> ApiResult {
+fn rows_response(context: &Context, request: &ApiRequest<'_>, found: HashedRows) -> ApiResult {
     let HashedRows { rows, encoded, hash } = found;
     let Some(since) = request.query.uint("since")? else {
-        return answer(context, &hash, headers::ok(value::OCTETS, Body::from(encoded)));
+        return with_cluster_info(context, &hash, headers::ok(value::OCTETS, Body::from(encoded)));
     };
     let changed = rows.changed_since(Index::new(since))?.encode();
-    let mut response = answer(context, &hash, headers::ok(value::OCTETS, Body::from(changed)))?;
+    let mut response = with_cluster_info(context, &hash, headers::ok(value::OCTETS, Body::from(changed)))?;
     response.headers_mut().insert(name::SINCE, HeaderValue::from(since));
     Ok(response)
 }
 
 /// Adds what the host has to know: the hash of its rows, the key of the cluster's CA, the members, and whether clients lost permissions.
-fn answer(context: &Context, hash: &str, mut response: Response<Body>) -> ApiResult {
-    let contacts = context.contacts.get(|| contacts_of(context))?;
+fn with_cluster_info(context: &Context, hash: &str, mut response: Response<Body>) -> ApiResult {
+    let contacts = context.cluster_info.get(|| read_cluster_info(context))?;
     let headers = response.headers_mut();
-    headers::contact_meta(headers, context.contact());
-    headers.insert(name::CONTACTS, HeaderValue::from(contacts.number()));
-    let Contacts { pin, servers, revoked, dns_rights, datacenter } = contacts;
+    headers::add_last_contact(headers, context.leader_contact());
+    headers.insert(name::CONTACTS, HeaderValue::from(contacts.fingerprint()));
+    let ClusterInfo { ca_pin, servers, revocation_index, dns_permissions, datacenter } = contacts;
     headers.insert(name::HASH, text_value(hash));
-    headers.insert(name::PIN, pin);
+    headers.insert(name::CA_PIN, ca_pin);
     headers.insert(name::SERVERS, servers);
-    headers.insert(name::REVOKED, revoked);
-    headers.insert(name::DNS_RIGHTS, dns_rights);
+    headers.insert(name::REVOCATION_INDEX, revocation_index);
+    headers.insert(name::DNS_PERMISSIONS, dns_permissions);
     headers.insert(name::DATACENTER, datacenter);
     headers.insert(name::CONNECTIONS, HeaderValue::from(CONNECTIONS_PER_HOST_MAX));
     Ok(response)
 }
 
-fn contacts_of(context: &Context) -> Result<Contacts, ApiError> {
-    let authority = context.cluster.certificates.authority.as_ref().map(Authority::pin_of_all);
-    let Some(Ok(Some(pin))) = authority else {
+fn read_cluster_info(context: &Context) -> Result<ClusterInfo, ApiError> {
+    let ca = context.cluster.certificates.ca.as_ref().map(ClusterCa::common_pin);
+    let Some(Ok(Some(pin))) = ca else {
         let what = "the cluster's CA certificate for agents cannot be read".to_owned();
         return Err(ApiError::Unexpected { what });
     };
@@ -276,14 +281,14 @@ fn contacts_of(context: &Context) -> Result<Contacts, ApiError> {
     let servers: Vec<String> = members.map(|member| member.peer.info.rpc).filter(|rpc| !rpc.is_empty()).collect();
     let view = context.cluster.consensus.state().view()?;
     let revoked = view.revocation_index()?;
-    let of_dns = context.cluster.access.guard(Caller::of(Principal::Dns), &view)?.agent_rights();
+    let of_dns = context.cluster.access.guard(Caller::of(Principal::Dns), &view)?.agent_permissions();
     let digest = rows_hash(&serde_json::to_vec(&of_dns).expect("permissions are JSON"));
-    let dns_rights = u64::from_le_bytes(std::array::from_fn(|at| digest[at]));
-    Ok(Contacts {
-        pin: text_value(&hex(&pin)),
+    let dns_permissions = u64::from_le_bytes(std::array::from_fn(|at| digest[at]));
+    Ok(ClusterInfo {
+        ca_pin: text_value(&hex(&pin)),
         servers: text_value(&servers.join(",")),
-        revoked: text_value(&revoked.to_string()),
-        dns_rights: HeaderValue::from(dns_rights),
+        revocation_index: text_value(&revoked.to_string()),
+        dns_permissions: HeaderValue::from(dns_permissions),
         datacenter: text_value(&context.host.datacenter.name()),
     })
 }

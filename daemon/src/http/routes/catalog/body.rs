@@ -3,7 +3,7 @@
 use crate::checks::TaggedAddress;
 use crate::go_format::duration;
 use crate::go_format::json::Value;
-use crate::go_format::object::{JsonType, Members, Nanos, Object, Place, Wrong, nanos_or_empty};
+use crate::go_format::object::{FieldContext, FieldList, JsonError, JsonType, Nanos, Object, nanos_or_empty};
 use konsul_state::{Check, CheckStatus, Node, Pairs, Service};
 use serde::Serialize;
 use serde::de::IgnoredAny;
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Sorted by name, so that the same data results in the same row regardless of its order in the request.
-type Named<T> = BTreeMap<String, T>;
+type NameMap<T> = BTreeMap<String, T>;
 
 /// The types of checks, each with the fields that its definition has. The first match applies, as in Consul.
 const KINDS: [(&str, &[&str]); 9] = [
@@ -34,8 +34,8 @@ pub(crate) struct NodeBody {
     pub(crate) name: String,
     pub(crate) address: String,
     pub(crate) datacenter: String,
-    tagged_addresses: Option<Named<String>>,
-    meta: Option<Named<String>>,
+    tagged_addresses: Option<NameMap<String>>,
+    meta: Option<NameMap<String>>,
     pub(crate) modify_index: u64,
 }
 
@@ -46,8 +46,8 @@ pub(crate) struct ServiceBody {
     pub(crate) name: String,
     tags: Option<Vec<String>>,
     pub(crate) address: String,
-    tagged_addresses: Option<Named<TaggedAddress>>,
-    meta: Option<Named<String>>,
+    tagged_addresses: Option<NameMap<TaggedAddress>>,
+    meta: Option<NameMap<String>>,
     port: u16,
     weights: WeightsBody,
     enable_tag_override: bool,
@@ -78,23 +78,23 @@ pub(crate) struct CheckBody {
 impl Object<'_> for NodeBody {
     const NAME: &'static str = "Node";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        self.shared_members(list);
-        list.member("Meta", &mut self.meta, "Another name of `NodeMeta`.");
-        list.member("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        self.shared_fields(list);
+        list.field("Meta", &mut self.meta, "Another name of `NodeMeta`.");
+        list.field("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
         list.ignored::<u64>(&["CreateIndex"]);
     }
 }
 
 impl NodeBody {
     /// The fields that the body of a registration has as well.
-    pub(crate) fn shared_members(&mut self, list: &mut Members<'_>) {
-        list.member("Node", &mut self.name, "The name of the host.");
-        list.member("ID", &mut self.id, "A UUID. A host with a new name and the id of a known host has been renamed.");
-        list.member("Address", &mut self.address, "The address of the host.");
-        list.member("TaggedAddresses", &mut self.tagged_addresses, "Addresses in other networks, by network.");
-        list.member("NodeMeta", &mut self.meta, "Free key/value pairs.");
-        list.member("Datacenter", &mut self.datacenter, "The name of the datacenter; there is one.");
+    pub(crate) fn shared_fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("Node", &mut self.name, "The name of the host.");
+        list.field("ID", &mut self.id, "A UUID. A host with a new name and the id of a known host has been renamed.");
+        list.field("Address", &mut self.address, "The address of the host.");
+        list.field("TaggedAddresses", &mut self.tagged_addresses, "Addresses in other networks, by network.");
+        list.field("NodeMeta", &mut self.meta, "Free key/value pairs.");
+        list.field("Datacenter", &mut self.datacenter, "The name of the datacenter; there is one.");
         list.unsupported(&["Partition", "PeerName", "Locality"]);
         list.require(&["Node"]);
     }
@@ -119,7 +119,7 @@ impl NodeBody {
     }
 
     /// Returns the error if the id is invalid.
-    pub(crate) fn bad_id(&self) -> Option<String> {
+    pub(crate) fn id_error(&self) -> Option<String> {
         if self.id.is_empty() {
             return None;
         }
@@ -135,17 +135,17 @@ impl NodeBody {
 impl Object<'_> for ServiceBody {
     const NAME: &'static str = "Service";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("ID", &mut self.id, "Unique id of the instance on its host. Default: the name.");
-        list.member("Service", &mut self.name, "The name of the service.");
-        list.member("Tags", &mut self.tags, "Labels by which clients select instances.");
-        list.member("Address", &mut self.address, "Default: the address of the host.");
-        list.member("TaggedAddresses", &mut self.tagged_addresses, "Addresses in other networks, by network.");
-        list.member("Meta", &mut self.meta, "Free key/value pairs.");
-        list.member("Port", &mut self.port, "The port of the service.");
-        list.member("Weights", &mut self.weights, "The share of the clients that the instance gets.");
-        list.member("EnableTagOverride", &mut self.enable_tag_override, "The agent keeps tags that were changed here.");
-        list.member("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("ID", &mut self.id, "Unique id of the instance on its host. Default: the name.");
+        list.field("Service", &mut self.name, "The name of the service.");
+        list.field("Tags", &mut self.tags, "Labels by which clients select instances.");
+        list.field("Address", &mut self.address, "Default: the address of the host.");
+        list.field("TaggedAddresses", &mut self.tagged_addresses, "Addresses in other networks, by network.");
+        list.field("Meta", &mut self.meta, "Free key/value pairs.");
+        list.field("Port", &mut self.port, "The port of the service.");
+        list.field("Weights", &mut self.weights, "The share of the clients that the instance gets.");
+        list.field("EnableTagOverride", &mut self.enable_tag_override, "The agent keeps tags that were changed here.");
+        list.field("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
         list.ignored::<u64>(&["CreateIndex"]);
         list.ignored::<String>(&["ContentHash"]);
         // There is no service mesh. Every client sends these fields, mostly empty.
@@ -167,9 +167,9 @@ impl Object<'_> for ServiceBody {
 impl Object<'_> for WeightsBody {
     const NAME: &'static str = "Weights";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("Passing", &mut self.passing, "The weight while all checks pass.");
-        list.member("Warning", &mut self.warning, "The weight while a check warns.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("Passing", &mut self.passing, "The weight while all checks pass.");
+        list.field("Warning", &mut self.warning, "The weight while a check warns.");
     }
 }
 
@@ -208,18 +208,18 @@ impl ServiceBody {
 impl Object<'_> for CheckBody {
     const NAME: &'static str = "Check";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("Node", &mut self.node, "The name of the host.");
-        list.member("CheckID", &mut self.id, "Distinguishes the checks of the host. Default: the name.");
-        list.member("Name", &mut self.name, "A name for display.");
-        list.member("Status", &mut self.status, "The result of the check. Default: critical.");
-        list.member("Notes", &mut self.notes, "Free text.");
-        list.member("Output", &mut self.output, "The output of the check.");
-        list.member("ServiceID", &mut self.service_id, "The service that the check belongs to. Default: the host.");
-        list.member("Type", &mut self.kind, "The type of the check, such as `http`.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("Node", &mut self.node, "The name of the host.");
+        list.field("CheckID", &mut self.id, "Distinguishes the checks of the host. Default: the name.");
+        list.field("Name", &mut self.name, "A name for display.");
+        list.field("Status", &mut self.status, "The result of the check. Default: critical.");
+        list.field("Notes", &mut self.notes, "Free text.");
+        list.field("Output", &mut self.output, "The output of the check.");
+        list.field("ServiceID", &mut self.service_id, "The service that the check belongs to. Default: the host.");
+        list.field("Type", &mut self.kind, "The type of the check, such as `http`.");
         let about = "How the check is run. It is only stored for clients.";
-        list.member_as::<Definition, _>("Definition", &mut self.definition, definition, about);
-        list.member("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
+        list.field_as::<Definition, _>("Definition", &mut self.definition, definition, about);
+        list.field("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
         list.ignored::<u64>(&["CreateIndex"]);
         // The name and tags of the service itself are used, and the times in the definition.
         list.ignored::<String>(&["ServiceName", "Interval", "Timeout"]);
@@ -235,7 +235,7 @@ impl CheckBody {
             return;
         }
         // An empty definition is not JSON.
-        let members: Named<IgnoredAny> = serde_json::from_str(&self.definition).unwrap_or_default();
+        let members: NameMap<IgnoredAny> = serde_json::from_str(&self.definition).unwrap_or_default();
         let found = KINDS.iter().find(|(_, needed)| needed.iter().all(|name| members.contains_key(*name)));
         found.map_or("", |(kind, _)| kind).clone_into(&mut self.kind);
     }
@@ -257,18 +257,19 @@ impl CheckBody {
     }
 }
 
-fn borrowed(pairs: &Named<String>) -> Pairs<'_> {
+fn borrowed(pairs: &NameMap<String>) -> Pairs<'_> {
     pairs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
 impl JsonType<'_> for CheckStatus {
     /// Reads a status. A check without a status has had no result yet, and counts as critical.
-    fn read(value: Value<'_>, place: Place) -> Result<CheckStatus, Wrong> {
+    fn read(value: Value<'_>, place: FieldContext) -> Result<CheckStatus, JsonError> {
         let word = String::read(value, place)?;
         if word.is_empty() {
             return Ok(CheckStatus::default());
         }
-        CheckStatus::from_word(&word).ok_or_else(|| Wrong::invalid(value, format!("Invalid check status: '{word}'")))
+        CheckStatus::from_word(&word)
+            .ok_or_else(|| JsonError::invalid(value, format!("Invalid check status: '{word}'")))
     }
 
     fn schema() -> Schema {
@@ -277,7 +278,7 @@ impl JsonType<'_> for CheckStatus {
 }
 
 /// Returns the definition of a check as clients read it: JSON without empty fields. The catalog only stores it; no node runs the check.
-fn definition(value: Value<'_>, place: Place) -> Result<String, Wrong> {
+fn definition(value: Value<'_>, place: FieldContext) -> Result<String, JsonError> {
     let Definition(parts) = Definition::read(value, place)?;
     let given = DEFINITION.iter().zip(parts).filter(|(_, json)| !json.is_empty());
     let members: Vec<String> = given.map(|((name, _), json)| format!("\"{name}\":{json}")).collect();
@@ -291,7 +292,7 @@ struct Definition([String; DEFINITION.len()]);
 impl Object<'_> for Definition {
     const NAME: &'static str = "Check.Definition";
 
-    fn members(&mut self, list: &mut Members<'_>) {
+    fn fields(&mut self, list: &mut FieldList<'_>) {
         for ((name, part), json) in DEFINITION.iter().zip(&mut self.0) {
             part(list, name, json);
         }
@@ -299,40 +300,40 @@ impl Object<'_> for Definition {
 }
 
 /// Passes a field of a check definition to the list, and writes its value as JSON.
-type Part = fn(&mut Members<'_>, &'static str, &mut String);
+type FieldParser = fn(&mut FieldList<'_>, &'static str, &mut String);
 
 /// The fields of a check definition, in Consul's order.
-const DEFINITION: [(&str, Part); 22] = [
-    ("Interval", pause),
-    ("OutputMaxSize", part::<u64>),
-    ("Timeout", pause),
-    ("DeregisterCriticalServiceAfter", pause),
-    ("HTTP", part::<String>),
-    ("TLSServerName", part::<String>),
-    ("TLSSkipVerify", part::<bool>),
-    ("Header", part::<Named<Vec<String>>>),
-    ("Method", part::<String>),
-    ("Body", part::<String>),
-    ("TCP", part::<String>),
-    ("TCPUseTLS", part::<bool>),
-    ("UDP", part::<String>),
-    ("ScriptArgs", part::<Vec<String>>),
-    ("DockerContainerID", part::<String>),
-    ("Shell", part::<String>),
-    ("GRPC", part::<String>),
-    ("OSService", part::<String>),
-    ("GRPCUseTLS", part::<bool>),
-    ("AliasNode", part::<String>),
-    ("AliasService", part::<String>),
-    ("TTL", pause),
+const DEFINITION: [(&str, FieldParser); 22] = [
+    ("Interval", duration_field),
+    ("OutputMaxSize", plain_field::<u64>),
+    ("Timeout", duration_field),
+    ("DeregisterCriticalServiceAfter", duration_field),
+    ("HTTP", plain_field::<String>),
+    ("TLSServerName", plain_field::<String>),
+    ("TLSSkipVerify", plain_field::<bool>),
+    ("Header", plain_field::<NameMap<Vec<String>>>),
+    ("Method", plain_field::<String>),
+    ("Body", plain_field::<String>),
+    ("TCP", plain_field::<String>),
+    ("TCPUseTLS", plain_field::<bool>),
+    ("UDP", plain_field::<String>),
+    ("ScriptArgs", plain_field::<Vec<String>>),
+    ("DockerContainerID", plain_field::<String>),
+    ("Shell", plain_field::<String>),
+    ("GRPC", plain_field::<String>),
+    ("OSService", plain_field::<String>),
+    ("GRPCUseTLS", plain_field::<bool>),
+    ("AliasNode", plain_field::<String>),
+    ("AliasService", plain_field::<String>),
+    ("TTL", duration_field),
 ];
 
-fn part<T>(list: &mut Members<'_>, name: &'static str, to: &mut String)
+fn plain_field<T>(list: &mut FieldList<'_>, name: &'static str, to: &mut String)
 where
     T: for<'j> JsonType<'j> + Default + PartialEq + Serialize,
 {
     let mut value = T::default();
-    list.member(name, &mut value, "");
+    list.field(name, &mut value, "");
     if value != T::default() {
         let json = serde_json::to_string(&value).expect("texts, numbers and lists of them are JSON");
         // Go escapes these characters, which only texts can contain.
@@ -341,9 +342,9 @@ where
 }
 
 /// A duration, which clients read in Go's notation.
-fn pause(list: &mut Members<'_>, name: &'static str, to: &mut String) {
+fn duration_field(list: &mut FieldList<'_>, name: &'static str, to: &mut String) {
     let mut pause = Nanos::default();
-    list.member_as::<Nanos, _>(name, &mut pause, nanos_or_empty, "");
+    list.field_as::<Nanos, _>(name, &mut pause, nanos_or_empty, "");
     let pause = Duration::from(pause);
     if !pause.is_zero() {
         *to = format!("\"{}\"", duration::text(pause));
@@ -388,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_clients_send_every_member_of_a_definition() {
+    fn newer_clients_send_every_field_of_a_definition() {
         let text =
             r#"{"Definition":{"TCP":"a:1","TCPUseTLS":false,"UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}}"#;
         assert_eq!(parsed::<CheckBody>(text).unwrap().row().definition, r#"{"TCP":"a:1"}"#);
@@ -397,7 +398,7 @@ mod tests {
     #[test]
     fn a_service_that_cannot_be_stored_is_refused() {
         assert_eq!(parsed::<CheckBody>(r#"{"Status":"odd"}"#).unwrap_err(), "Invalid check status: 'odd'");
-        let id = |id: &str| NodeBody { id: id.to_owned(), ..NodeBody::default() }.bad_id();
+        let id = |id: &str| NodeBody { id: id.to_owned(), ..NodeBody::default() }.id_error();
         assert_eq!(id("zzz").unwrap(), "Bad node ID: uuid string is wrong length");
         assert_eq!(id("40e4a748-2192-161a-0510-9bf59fe950bz").unwrap(), "Bad node ID: uuid is improperly formatted");
         assert_eq!(id("40e4a748-2192-161a-0510-9bf59fe950b5"), None);

@@ -1,7 +1,7 @@
 //! Checks of hosts and services, and services with their checks.
 
 use super::json::{self, NoTags};
-use super::lookup::Stop;
+use super::lookup::LookupError;
 use crate::checks::is_maintenance;
 use crate::http::protocol::json::list;
 use crate::prepared_query::near::Near;
@@ -13,8 +13,8 @@ pub(super) fn instances<'v>(
     view: &'v View,
     (name, near): (&str, Option<&Near>),
     instances_max: usize,
-) -> Result<Vec<Instance<'v>>, Stop> {
-    let mut instances = view.instances_up_to(name, instances_max)?.ok_or(Stop::TooMuch)?;
+) -> Result<Vec<Instance<'v>>, LookupError> {
+    let mut instances = view.instances_up_to(name, instances_max)?.ok_or(LookupError::LimitExceeded)?;
     if let Some(near) = near {
         near.arrange(&mut instances, |it| (it.node.value.name, it.node.value.address));
     }
@@ -23,12 +23,12 @@ pub(super) fn instances<'v>(
 
 /// Calls `each` for the instances of a service, with the checks of their host followed by their own, until it returns `Break`. `near`
 /// defines the order; `None` sorts by host name.
-pub(crate) fn each_checked(
+pub(crate) fn each_with_checks(
     view: &View,
     (name, near): (&str, Option<&Near>),
     instances_max: usize,
-    mut each: impl FnMut(&Instance<'_>, &[Row<Check<'_>>]) -> Result<ControlFlow<()>, Stop>,
-) -> Result<(), Stop> {
+    mut each: impl FnMut(&Instance<'_>, &[Row<Check<'_>>]) -> Result<ControlFlow<()>, LookupError>,
+) -> Result<(), LookupError> {
     let instances = instances(view, (name, near), instances_max)?;
     let mut checks: Vec<Row<Check<'_>>> = Vec::new();
     let (mut host, mut of_host) = ("", 0);
@@ -49,7 +49,12 @@ pub(crate) fn each_checked(
 }
 
 /// Writes an instance with its host and these checks.
-pub(crate) fn write_checked(out: &mut Vec<u8>, instance: &Instance<'_>, checks: &[Row<Check<'_>>], datacenter: &str) {
+pub(crate) fn write_with_checks(
+    out: &mut Vec<u8>,
+    instance: &Instance<'_>,
+    checks: &[Row<Check<'_>>],
+    datacenter: &str,
+) {
     out.extend_from_slice(b"{\"Node\":");
     json::node(out, &instance.node, datacenter);
     out.extend_from_slice(b",\"Service\":");
@@ -60,7 +65,7 @@ pub(crate) fn write_checked(out: &mut Vec<u8>, instance: &Instance<'_>, checks: 
 }
 
 /// Returns the worst status of these checks. A host or service in maintenance has the status `maintenance`.
-pub(crate) fn aggregated<'c, 'v: 'c>(checks: impl Iterator<Item = &'c Check<'v>> + Clone) -> &'static str {
+pub(crate) fn aggregated_status<'c, 'v: 'c>(checks: impl Iterator<Item = &'c Check<'v>> + Clone) -> &'static str {
     if checks.clone().any(is_maintenance) {
         return "maintenance";
     }

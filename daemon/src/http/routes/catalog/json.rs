@@ -162,14 +162,14 @@ mod tests {
         Row { value, create_index: Index::new(3), modify_index: Index::new(9) }
     }
 
-    fn written(write: impl FnOnce(&mut Vec<u8>)) -> String {
+    fn to_text(write: impl FnOnce(&mut Vec<u8>)) -> String {
         let mut out = Vec::new();
         write(&mut out);
         String::from_utf8(out).unwrap()
     }
 
     #[test]
-    fn members_are_in_consuls_order() {
+    fn fields_are_in_consuls_order() {
         let host = Node {
             name: "n1",
             address: "10.0.0.1",
@@ -186,11 +186,11 @@ mod tests {
             ..Service::default()
         };
         assert_eq!(
-            written(|out| node(out, &row(host.clone()), "dc1")),
+            to_text(|out| node(out, &row(host.clone()), "dc1")),
             r#"{"ID":"","Node":"n1","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":{"lan":"10.0.0.1"},"Meta":null,"CreateIndex":3,"ModifyIndex":9}"#
         );
         assert_eq!(
-            written(|out| super::service(out, &row(service.clone()), NoTags::Null)),
+            to_text(|out| super::service(out, &row(service.clone()), NoTags::Null)),
             concat!(
                 r#"{"ID":"web1","Service":"web","Tags":["v1","a\u0026b"],"Address":"","TaggedAddresses":{"lan":{"Address":"10.0.0.2","Port":81}},"#,
                 r#""Meta":{"k":"v"},"Port":80,"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false,"#,
@@ -199,7 +199,7 @@ mod tests {
         );
         let both = Instance { node: row(host), service: row(Service { tagged_addresses: None, ..service }) };
         assert_eq!(
-            written(|out| instance(out, &both, "dc1")),
+            to_text(|out| instance(out, &both, "dc1")),
             concat!(
                 r#"{"ID":"","Node":"n1","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":{"lan":"10.0.0.1"},"NodeMeta":null,"#,
                 r#""ServiceKind":"","ServiceID":"web1","ServiceName":"web","ServiceTags":["v1","a\u0026b"],"ServiceAddress":"","#,
@@ -217,8 +217,8 @@ mod tests {
             r#"{"Node":"n1","CheckID":"c","Name":"C","Status":"warning","Notes":"","Output":"","ServiceID":"","ServiceName":"","#,
             r#""ServiceTags":[],"Type":"","Definition":{},"CreateIndex":3,"ModifyIndex":9}"#
         );
-        assert_eq!(written(|out| super::check(out, &check, NoTags::Empty)), expected);
+        assert_eq!(to_text(|out| super::check(out, &check, NoTags::Empty)), expected);
         let in_transactions = expected.replace("\"ServiceTags\":[]", "\"ServiceTags\":null");
-        assert_eq!(written(|out| super::check(out, &check, NoTags::Null)), in_transactions);
+        assert_eq!(to_text(|out| super::check(out, &check, NoTags::Null)), in_transactions);
     }
 }

@@ -1,12 +1,12 @@
 //! Shared code for queries of the catalog and of sessions: an index that is cheap to read, and a response that is written element by element.
 
 use crate::acl::{Denied, Guard};
-use crate::http::filter::{Budget, Filter, MATCHING_MAX};
+use crate::http::filter::{Budget, Filter, MATCH_TIME_MAX};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
 use crate::http::read::large::PIECE_BYTES;
-use crate::http::read::query::{Answer, Large, Query, ReadResult};
+use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
 use crate::watch::Topic;
 use konsul_state::{Index, StateError, View};
 use serde::Serialize;
@@ -22,29 +22,29 @@ pub(crate) struct Limit {
     /// Bytes of JSON, including elements that a filter has rejected.
     pub(crate) bytes: usize,
     /// Time for the regular expressions of a filter.
-    pub(crate) matching: Duration,
+    pub(crate) regex_time: Duration,
 }
 
 /// The bounds for reads on the threads that serve requests. JSON takes four times the memory of the rows it is made from.
-const AT_ONCE: Limit = Limit { rows: 1_000, bytes: 4 * PIECE_BYTES, matching: Duration::from_millis(5) };
+const INLINE_LIMIT: Limit = Limit { rows: 1_000, bytes: 4 * PIECE_BYTES, regex_time: Duration::from_millis(5) };
 /// The bounds for a client that waits. They are lower, because one change can wake thousands of different queries at once.
-const AFTER_A_CHANGE: Limit = Limit { rows: 32, ..AT_ONCE };
-const EVERYTHING: Limit = Limit { rows: usize::MAX, bytes: usize::MAX, matching: MATCHING_MAX };
+const WAKEUP_LIMIT: Limit = Limit { rows: 32, ..INLINE_LIMIT };
+const UNLIMITED: Limit = Limit { rows: usize::MAX, bytes: usize::MAX, regex_time: MATCH_TIME_MAX };
 
 /// The reason why a response is incomplete.
 #[derive(Debug)]
-pub(crate) enum Stop {
+pub(crate) enum LookupError {
     /// The response exceeds the limit.
-    TooMuch,
+    LimitExceeded,
     State(StateError),
     Denied(Denied),
     /// The query is invalid. Contains Consul's error text.
     Refused(Box<str>),
 }
 
-impl From<StateError> for Stop {
-    fn from(error: StateError) -> Stop {
-        Stop::State(error)
+impl From<StateError> for LookupError {
+    fn from(error: StateError) -> LookupError {
+        LookupError::State(error)
     }
 }
 
@@ -57,12 +57,12 @@ pub(crate) trait Lookup: Debug + Eq + Hash + Send + Sync + 'static {
 
     /// Returns whether the response is cached for other requests. A query with a filter is not, because most are sent once, and a compiled
     /// filter takes much memory. Neither is one in random order, because each response must have a new order.
-    fn is_common(&self) -> bool {
+    fn is_cacheable(&self) -> bool {
         true
     }
 
     /// Writes the response as JSON, without the elements that the guard hides.
-    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop>;
+    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError>;
 }
 
 /// Makes a lookup usable as a blocking query.
@@ -78,47 +78,54 @@ impl<L: Lookup> Query for LookupQuery<L> {
     }
 
     fn index(&self, view: &View) -> Result<Option<Index>, ApiError> {
-        Ok(self.lookup.is_common().then(|| self.lookup.index(view)).transpose()?)
+        Ok(self.lookup.is_cacheable().then(|| self.lookup.index(view)).transpose()?)
     }
 
-    fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+    fn read_inline(
+        &self,
+        view: &View,
+        guard: &Guard,
+        seen: u64,
+        limits: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError> {
         let index = self.lookup.index(view)?;
         // If the index has not changed, a waiting client gets its result without any row being read.
         if index.get() <= seen {
-            return ReadResult::of(index, seen, || Ok(Answer::Absent)).map(Some);
+            return ReadResult::of(index, seen, || Ok(QueryResponse::Absent)).map(Some);
         }
-        match self.answer(view, guard, if seen == 0 { AT_ONCE } else { AFTER_A_CHANGE }, limits)? {
-            Some(answer) => ReadResult::of(index, seen, || Ok(answer)).map(Some),
+        match self.response(view, guard, if seen == 0 { INLINE_LIMIT } else { WAKEUP_LIMIT }, limits)? {
+            Some(response) => ReadResult::of(index, seen, || Ok(response)).map(Some),
             None => Ok(None),
         }
     }
 
-    fn large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<Large, ApiError> {
-        let answer = self.answer(view, guard, EVERYTHING, limits)?;
+    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
+        let response = self.response(view, guard, UNLIMITED, limits)?;
         let what = || ApiError::Unexpected { what: format!("{self:?} found more than everything") };
-        let answer = answer.ok_or_else(what)?;
-        ReadResult::of(self.lookup.index(view)?, 0, || Ok(answer)).map(Large::Whole)
+        let response = response.ok_or_else(what)?;
+        ReadResult::of(self.lookup.index(view)?, 0, || Ok(response)).map(LargeRead::Whole)
     }
 }
 
 impl<L: Lookup> LookupQuery<L> {
     /// Returns the response, or `None` if it exceeds the limit.
-    fn answer(
+    fn response(
         &self,
         view: &View,
         guard: &Guard,
         limit: Limit,
         limits: &LiveLimits,
-    ) -> Result<Option<Answer>, ApiError> {
-        let mut page = ResponseWriter { out: Vec::new(), limit, refused_bytes: 0, budget: Budget::new(limit.matching) };
+    ) -> Result<Option<QueryResponse>, ApiError> {
+        let mut page =
+            ResponseWriter { out: Vec::new(), limit, filtered_bytes: 0, budget: Budget::new(limit.regex_time) };
         match self.lookup.write(view, guard, &mut page) {
             Ok(()) => {}
-            Err(Stop::TooMuch) => return Ok(None),
-            Err(Stop::State(error)) => return Err(error.into()),
-            Err(Stop::Denied(denied)) => return Err(denied.into()),
-            Err(Stop::Refused(why)) => return Ok(Some(Answer::Refused(why))),
+            Err(LookupError::LimitExceeded) => return Ok(None),
+            Err(LookupError::State(error)) => return Err(error.into()),
+            Err(LookupError::Denied(denied)) => return Err(denied.into()),
+            Err(LookupError::Refused(why)) => return Ok(Some(QueryResponse::Refused(why))),
         }
-        Answer::json(page.out, self.pretty, limits).map(Some)
+        QueryResponse::json(page.out, self.pretty, limits).map(Some)
     }
 }
 
@@ -128,7 +135,7 @@ pub(crate) struct ResponseWriter {
     out: Vec<u8>,
     limit: Limit,
     /// Bytes of JSON that a filter has rejected.
-    refused_bytes: usize,
+    filtered_bytes: usize,
     budget: Budget,
 }
 
@@ -139,8 +146,12 @@ impl ResponseWriter {
     }
 
     /// Fails if there are more rows than may be read.
-    pub(crate) fn expect(&self, rows: u64) -> Result<(), Stop> {
-        if usize::try_from(rows).is_ok_and(|rows| rows <= self.limit.rows) { Ok(()) } else { Err(Stop::TooMuch) }
+    pub(crate) fn check_row_count(&self, rows: u64) -> Result<(), LookupError> {
+        if usize::try_from(rows).is_ok_and(|rows| rows <= self.limit.rows) {
+            Ok(())
+        } else {
+            Err(LookupError::LimitExceeded)
+        }
     }
 
     /// Writes a fixed part of the response. The size limit is not checked.
@@ -149,9 +160,9 @@ impl ResponseWriter {
     }
 
     /// Writes an element that is not filtered.
-    pub(crate) fn write(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Result<(), Stop> {
+    pub(crate) fn write(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Result<(), LookupError> {
         write(&mut self.out);
-        self.check()
+        self.check_size()
     }
 
     /// Writes the next element of a list, or of an object with `name` as its key, unless the filter rejects it.
@@ -160,7 +171,7 @@ impl ResponseWriter {
         name: Option<&str>,
         filter: Option<&Filter>,
         write: impl FnOnce(&mut Vec<u8>),
-    ) -> Result<(), Stop> {
+    ) -> Result<(), LookupError> {
         let start = self.out.len();
         if !matches!(self.out.last(), None | Some(b'[' | b'{')) {
             self.out.push(b',');
@@ -174,39 +185,43 @@ impl ResponseWriter {
         if let Some(filter) = filter
             && !self.is_accepted(filter, element)?
         {
-            self.refused_bytes += self.out.len() - start;
+            self.filtered_bytes += self.out.len() - start;
             self.out.truncate(start);
         }
-        self.check()
+        self.check_size()
     }
 
     /// Writes the next element of a list.
-    pub(crate) fn serialized(&mut self, element: &impl Serialize) -> Result<(), Stop> {
+    pub(crate) fn serialized(&mut self, element: &impl Serialize) -> Result<(), LookupError> {
         self.element(None, None, |out| {
             serde_json::to_writer(out, element).expect("wire types have string keys only and no failing serializer");
         })
     }
 
     /// Returns whether the filter accepts an element, without adding it to the response.
-    pub(crate) fn accepts(&mut self, filter: &Filter, write: impl FnOnce(&mut Vec<u8>)) -> Result<bool, Stop> {
+    pub(crate) fn accepts(&mut self, filter: &Filter, write: impl FnOnce(&mut Vec<u8>)) -> Result<bool, LookupError> {
         let start = self.out.len();
         write(&mut self.out);
         let is_accepted = self.is_accepted(filter, start)?;
-        self.refused_bytes += self.out.len() - start;
+        self.filtered_bytes += self.out.len() - start;
         self.out.truncate(start);
-        self.check().map(|()| is_accepted)
+        self.check_size().map(|()| is_accepted)
     }
 
     /// Evaluates the filter on the element that begins at `start`, unless the element already exceeds the limit.
-    fn is_accepted(&mut self, filter: &Filter, start: usize) -> Result<bool, Stop> {
-        self.check()?;
+    fn is_accepted(&mut self, filter: &Filter, start: usize) -> Result<bool, LookupError> {
+        self.check_size()?;
         filter.accepts(&self.out[start..], &mut self.budget).map_err(|error| {
-            if self.limit.matching < MATCHING_MAX { Stop::TooMuch } else { Stop::Refused(error.to_string().into()) }
+            if self.limit.regex_time < MATCH_TIME_MAX {
+                LookupError::LimitExceeded
+            } else {
+                LookupError::Refused(error.to_string().into())
+            }
         })
     }
 
-    fn check(&self) -> Result<(), Stop> {
-        if self.out.len() + self.refused_bytes > self.limit.bytes { Err(Stop::TooMuch) } else { Ok(()) }
+    fn check_size(&self) -> Result<(), LookupError> {
+        if self.out.len() + self.filtered_bytes > self.limit.bytes { Err(LookupError::LimitExceeded) } else { Ok(()) }
     }
 }
 
@@ -229,20 +244,20 @@ mod tests {
             Ok(Index::new(9))
         }
 
-        fn write(&self, _: &View, _: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
-            page.expect(self.0)
+        fn write(&self, _: &View, _: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+            page.check_row_count(self.0)
         }
     }
 
     #[test]
-    fn a_query_that_a_change_wakes_reads_only_few_rows_on_a_thread_that_serves_requests() {
+    fn a_woken_query_reads_only_few_rows_inline() {
         let dir = tempfile::tempdir().unwrap();
         let scratch = Scratch::create(dir.path()).unwrap();
-        let (view, limits) = (scratch.store().view().unwrap(), LiveLimits::new(HttpLimits::none()));
+        let (view, limits) = (scratch.store().view().unwrap(), LiveLimits::new(HttpLimits::unlimited()));
         for (rows, seen, is_read_at_once) in [(800, 0, true), (800, 8, false), (3, 8, true), (800, 9, true)] {
             let query = LookupQuery { lookup: Rows(rows), pretty: false };
             assert_eq!(
-                query.look(&view, &Guard::OPEN, seen, &limits).unwrap().is_some(),
+                query.read_inline(&view, &Guard::ALLOW_ALL, seen, &limits).unwrap().is_some(),
                 is_read_at_once,
                 "{rows} {seen}"
             );

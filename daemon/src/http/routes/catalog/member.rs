@@ -10,7 +10,7 @@ use konsul_state::{CatalogOp, CatalogRow, CatalogVerb, Node, SERF_HEALTH, TxnOp,
 
 /// Refuses to remove a host of the cluster from the catalog. The leader would register it again at once, but without the services and checks
 /// that programs have registered on that host.
-pub(crate) async fn keep(context: &Context, node: &str) -> Result<(), ApiError> {
+pub(crate) async fn protect_node(context: &Context, node: &str) -> Result<(), ApiError> {
     if find(context, &context.view(Consistency::Leader).await?, node)?.is_none() {
         return Ok(());
     }
@@ -22,7 +22,7 @@ pub(crate) async fn keep(context: &Context, node: &str) -> Result<(), ApiError> 
 
 /// Refuses to write or to remove the check that shows whether the cluster hears a host. Sessions depend on it. The hosts of clients may have
 /// a check with this id.
-pub(crate) async fn keep_check(context: &Context, node: &str, check_id: &str) -> Result<(), ApiError> {
+pub(crate) async fn protect_check(context: &Context, node: &str, check_id: &str) -> Result<(), ApiError> {
     let is_serf = check_id.eq_ignore_ascii_case(SERF_HEALTH);
     if !is_serf || find(context, &context.view(Consistency::Leader).await?, node)?.is_none() {
         return Ok(());
@@ -33,15 +33,15 @@ pub(crate) async fn keep_check(context: &Context, node: &str, check_id: &str) ->
 }
 
 /// Applies the same rules to the operations of a transaction.
-pub(crate) async fn keep_all(context: &Context, ops: &[TxnOp<'_>]) -> Result<(), ApiError> {
+pub(crate) async fn protect_in_txn(context: &Context, ops: &[TxnOp<'_>]) -> Result<(), ApiError> {
     for op in ops {
         let TxnOp::Catalog(CatalogOp { verb, row }) = op else { continue };
         match (verb, row) {
             (CatalogVerb::Delete | CatalogVerb::DeleteCas(_), CatalogRow::Node(node)) => {
-                keep(context, node.name).await?;
+                protect_node(context, node.name).await?;
             }
             (CatalogVerb::Get, _) | (_, CatalogRow::Node(_) | CatalogRow::Service { .. }) => {}
-            (_, CatalogRow::Check(check)) => keep_check(context, check.node, check.id).await?,
+            (_, CatalogRow::Check(check)) => protect_check(context, check.node, check.id).await?,
         }
     }
     Ok(())
@@ -60,7 +60,7 @@ pub(crate) fn keep_address(context: &Context, node: &mut NodeBody) -> Result<(),
 }
 
 /// Refuses a registration that would give the name or the id of a host of the cluster to another host.
-pub(super) fn keep_identity(context: &Context, view: &View, node: &Node<'_>) -> Result<(), ApiError> {
+pub(super) fn protect_identity(context: &Context, view: &View, node: &Node<'_>) -> Result<(), ApiError> {
     let known = view.node(node.name)?.filter(|known| !known.value.id.is_empty());
     let other = view.node_with_id(node.id)?;
     for taken in known.iter().chain(&other).map(|row| &row.value) {

@@ -2,24 +2,24 @@
 
 pub(crate) mod body;
 pub(crate) mod checks;
-pub(crate) mod choice;
 pub(crate) mod json;
 pub(crate) mod lookup;
 pub(crate) mod member;
 pub(crate) mod own_node;
 pub(crate) mod owner;
+pub(crate) mod permissions;
 pub(crate) mod query;
 mod register;
-pub(crate) mod rights;
+pub(crate) mod selection;
 
 use crate::http::context::ApiRequest;
 use crate::http::filter::{Field, Filter, INSTANCE, NODE, SERVICE};
 use crate::http::protocol::error::ApiError;
 use crate::http::read::Query;
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, RequestBody, Route, RouteBuilder, done};
-use choice::{CACHED, Choice, FILTER, NEAR, NODE_META, TAG};
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, RequestBody, Route, RouteBuilder, ready_future};
 use lookup::LookupQuery;
-use query::{CatalogLookup, What};
+use query::{CatalogLookup, LookupKind};
+use selection::{CACHED, FILTER, NEAR, NODE_META, Selection, TAG};
 use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -40,7 +40,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::Query(node_services)),
     RouteBuilder::get("/v1/catalog/datacenters", "Read the name of the datacenter")
         .params(&[PRETTY])
-        .handler(Handler::Member(|_, request, _| done(Ok(request.serialized(&[request.datacenter]))))),
+        .handler(Handler::Member(|_, request, _| ready_future(Ok(request.respond_json(&[request.datacenter]))))),
     write("/v1/catalog/register", "Register a host, a service on it, and checks")
         .body(RequestBody::json::<register::Register>())
         .handler(Handler::Member(|context, request, body| Box::pin(register::register(context, request, body)))),
@@ -62,32 +62,33 @@ const fn write(template: &'static str, summary: &'static str) -> RouteBuilder {
 }
 
 fn nodes(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    asked(request, What::Nodes, NODE)
+    catalog_query(request, LookupKind::Nodes, NODE)
 }
 
 fn services(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    asked(request, What::Services, INSTANCE)
+    catalog_query(request, LookupKind::Services, INSTANCE)
 }
 
 fn service(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    asked(request, What::Service { name: request.name_in_path("Missing service name")? }, INSTANCE)
+    catalog_query(request, LookupKind::Service { name: request.name_in_path("Missing service name")? }, INSTANCE)
 }
 
 fn node(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    asked(request, What::Node { name: request.name_in_path("Missing node name")? }, SERVICE)
+    catalog_query(request, LookupKind::Node { name: request.name_in_path("Missing node name")? }, SERVICE)
 }
 
 fn node_services(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    asked(request, What::NodeServices { name: request.name_in_path("Missing node name")? }, SERVICE)
+    catalog_query(request, LookupKind::NodeServices { name: request.name_in_path("Missing node name")? }, SERVICE)
 }
 
 /// Returns the query for this part of the catalog. `fields`: those of its elements.
-pub(crate) fn asked(
+pub(crate) fn catalog_query(
     request: &ApiRequest<'_>,
-    what: What,
+    kind: LookupKind,
     fields: &'static [Field],
 ) -> Result<Arc<dyn Query>, ApiError> {
-    let filter = Filter::of(request, fields)?;
-    let lookup = CatalogLookup { what, choice: Choice::of(request), filter, datacenter: request.datacenter.into() };
+    let filter = Filter::from_request(request, fields)?;
+    let lookup =
+        CatalogLookup { kind, selection: Selection::of(request), filter, datacenter: request.datacenter.into() };
     Ok(Arc::new(LookupQuery { lookup, pretty: request.pretty() }))
 }

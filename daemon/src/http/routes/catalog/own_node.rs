@@ -10,27 +10,27 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// How long a leader may take to register a host.
-const REGISTERED_WITHIN: Duration = Duration::from_secs(7);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Waits until the catalog has this host. Returns at once, unless the host has just joined.
 pub(crate) async fn wait(context: &Context, host: &str) -> Result<(), ApiError> {
-    if is_there(context, host, Consistency::Stale).await? {
+    if is_registered(context, host, Consistency::Stale).await? {
         return Ok(());
     }
     context.cluster.consensus.check_version(VERSION_OF_SESSIONS)?;
-    let until = Instant::now() + REGISTERED_WITHIN;
+    let until = Instant::now() + REGISTRATION_TIMEOUT;
     let topic = Topic::key(WatchKind::Nodes, host.to_ascii_lowercase().as_bytes());
     let mut watch = context.cluster.consensus.watches().subscribe(vec![topic]);
     // Without a leader, this read waits for one, and then returns the error.
-    while !is_there(context, host, Consistency::Leader).await? {
+    while !is_registered(context, host, Consistency::Leader).await? {
         if timeout_at(until, watch.changed()).await.is_err() {
             let text = "this host is not in the catalog yet, where the leader registers it; try again";
-            return Err(ApiError::not_in_time(text));
+            return Err(ApiError::timed_out(text));
         }
     }
     Ok(())
 }
 
-async fn is_there(context: &Context, host: &str, consistency: Consistency) -> Result<bool, ApiError> {
+async fn is_registered(context: &Context, host: &str, consistency: Consistency) -> Result<bool, ApiError> {
     Ok(context.view(consistency).await?.node(host)?.is_some())
 }

@@ -20,7 +20,7 @@ const STALE: &str = "index is stale";
 pub(crate) struct ReplacedRows(Vec<Option<HostRows>>);
 
 /// A transaction that keeps owners and jobs.
-pub(crate) struct KeepingTxn<'o> {
+pub(crate) struct OwnerPreservingTxn<'o> {
     /// The conditions, followed by the operations of the client.
     pub(crate) ops: Vec<TxnOp<'o>>,
     /// The number of conditions. Each writes a stored row unchanged, if it still has its index.
@@ -35,7 +35,7 @@ impl ReplacedRows {
         let consensus = &context.cluster.consensus;
         let read =
             |view: &View| ReplacedRows::of(view, ops, |host| Ok(ClusterHost::find(consensus, view, host)?.is_some()));
-        if !ops.iter().any(|op| written(op).is_some()) {
+        if !ops.iter().any(|op| written_row(op).is_some()) {
             return Ok(ReplacedRows(Vec::new()));
         }
         let local = read(&consensus.state().view()?)?;
@@ -47,7 +47,7 @@ impl ReplacedRows {
         ops: &[TxnOp<'_>],
         is_of_cluster: impl Fn(&str) -> Result<bool, StateError>,
     ) -> Result<ReplacedRows, StateError> {
-        let replaced = |op| match written(op) {
+        let replaced = |op| match written_row(op) {
             Some(CatalogRow::Service { node, service }) if is_of_cluster(node)? => {
                 view.host_part(node, &[service.id], &[]).map(Some)
             }
@@ -65,7 +65,7 @@ impl ReplacedRows {
     }
 
     /// Returns the transaction for the operations whose rows were read.
-    pub(crate) fn txn<'o>(&'o self, wanted: &[TxnOp<'o>]) -> Result<KeepingTxn<'o>, DecodeError> {
+    pub(crate) fn txn<'o>(&'o self, wanted: &[TxnOp<'o>]) -> Result<OwnerPreservingTxn<'o>, DecodeError> {
         let mut ops = wanted.to_vec();
         // They come first, because an operation may change the rows of later ones: checks contain the tags of their service.
         let mut conditions = Vec::new();
@@ -73,7 +73,7 @@ impl ReplacedRows {
         for (at, (op, host)) in ops.iter_mut().zip(&self.0).enumerate() {
             let (TxnOp::Catalog(op), Some(host)) = (op, host) else { continue };
             let mut earlier = wanted[..at].iter().filter_map(catalog_op);
-            match unchanged(host, &op.row)? {
+            match precondition(host, &op.row)? {
                 Some(stored) => {
                     if !earlier.any(|earlier| deletes(earlier, &stored.row)) {
                         keep_owner(&mut op.row, &stored.row);
@@ -89,19 +89,19 @@ impl ReplacedRows {
                 None => {}
             }
         }
-        Ok(KeepingTxn { conditions: conditions.len(), ops: [conditions, ops].concat(), creations })
+        Ok(OwnerPreservingTxn { conditions: conditions.len(), ops: [conditions, ops].concat(), creations })
     }
 }
 
-impl KeepingTxn<'_> {
+impl OwnerPreservingTxn<'_> {
     /// Returns the response to the operations of the client; `None`: a row has changed since it was read, and nothing was written.
-    pub(crate) fn answer(&self, answer: TxnOutcome) -> Option<TxnOutcome> {
+    pub(crate) fn client_response(&self, response: TxnOutcome) -> Option<TxnOutcome> {
         let of_client = |TxnFailure { op, what }| {
             let at = usize::try_from(op).ok()?.checked_sub(self.conditions)?;
             let was_created = self.creations.contains(&at) && what.ends_with(STALE);
             (!was_created).then_some(TxnFailure { op: u32::try_from(at).ok()?, what })
         };
-        match answer {
+        match response {
             Ok(results) => Some(Ok(results.into_iter().skip(self.conditions).collect())),
             Err(failures) => failures.into_iter().map(of_client).collect::<Option<_>>().map(Err),
         }
@@ -113,12 +113,12 @@ fn catalog_op<'r, 'o>(op: &'r TxnOp<'o>) -> Option<&'r CatalogOp<'o>> {
 }
 
 /// Returns the row of the catalog that the operation writes.
-fn written<'r, 'o>(op: &'r TxnOp<'o>) -> Option<&'r CatalogRow<'o>> {
+fn written_row<'r, 'o>(op: &'r TxnOp<'o>) -> Option<&'r CatalogRow<'o>> {
     catalog_op(op).filter(|op| matches!(op.verb, CatalogVerb::Set | CatalogVerb::Cas(_))).map(|op| &op.row)
 }
 
 /// Returns an operation that changes nothing and requires the stored version of this row; `None`: the row does not exist.
-fn unchanged<'o>(host: &'o HostRows, row: &CatalogRow<'o>) -> Result<Option<CatalogOp<'o>>, DecodeError> {
+fn precondition<'o>(host: &'o HostRows, row: &CatalogRow<'o>) -> Result<Option<CatalogOp<'o>>, DecodeError> {
     let stored = match row {
         CatalogRow::Service { node, .. } => {
             host.services()?.pop().map(|it| (it.modify_index, CatalogRow::Service { node, service: it.value }))
@@ -205,16 +205,16 @@ mod tests {
         }
 
         fn write(&mut self, ops: &[TxnOp<'_>]) -> TxnOutcome {
-            let Outcome::Txn(answer) = self.apply(&Command::Txn(ops.to_vec())) else { panic!("{ops:?}") };
-            answer
+            let Outcome::Txn(response) = self.apply(&Command::Txn(ops.to_vec())) else { panic!("{ops:?}") };
+            response
         }
 
         /// Writes as a client. The host makes the changes in `meanwhile` after the rows were read.
-        fn keeping(&mut self, ops: &[TxnOp<'_>], meanwhile: &[TxnOp<'_>]) -> Option<TxnOutcome> {
+        fn write_as_client(&mut self, ops: &[TxnOp<'_>], meanwhile: &[TxnOp<'_>]) -> Option<TxnOutcome> {
             let replaced = ReplacedRows::of(&self.scratch.store().view().unwrap(), ops, |_| Ok(true)).unwrap();
             self.write(meanwhile).unwrap();
             let txn = replaced.txn(ops).unwrap();
-            txn.answer(self.write(&txn.ops))
+            txn.client_response(self.write(&txn.ops))
         }
 
         /// Returns the owner of the service, and the owner and the job of the check.
@@ -236,23 +236,23 @@ mod tests {
         TxnOp::Catalog(CatalogOp { verb, row: CatalogRow::Check(check) })
     }
 
-    fn of_host(job: &str) -> [TxnOp<'_>; 2] {
+    fn host_ops(job: &str) -> [TxnOp<'_>; 2] {
         [service(Set, "replica", Origin::File), check(Set, job, Origin::Agent)]
     }
 
-    fn of_client() -> [TxnOp<'static>; 2] {
+    fn client_ops() -> [TxnOp<'static>; 2] {
         [service(Set, "primary", Origin::Catalog), check(Set, "", Origin::Catalog)]
     }
 
     #[test]
     fn a_write_keeps_owner_and_job_and_returns_only_the_results_of_the_client() {
         let mut state = State::new();
-        state.write(&of_host("job")).unwrap();
-        let twice = [of_client(), of_client()].concat();
-        assert_eq!(state.keeping(&twice, &[]).unwrap().unwrap().len(), 4);
+        state.write(&host_ops("job")).unwrap();
+        let twice = [client_ops(), client_ops()].concat();
+        assert_eq!(state.write_as_client(&twice, &[]).unwrap().unwrap().len(), 4);
         assert_eq!(state.owners(), (Origin::File, Origin::Agent, "job".to_owned()));
         let stale = [service(Set, "a", Origin::Catalog), check(Cas(1), "", Origin::Catalog)];
-        let failures = state.keeping(&stale, &[]).unwrap().unwrap_err();
+        let failures = state.write_as_client(&stale, &[]).unwrap().unwrap_err();
         assert_eq!(failures.iter().map(|failure| failure.op).collect::<Vec<_>>(), [1]);
     }
 
@@ -260,21 +260,21 @@ mod tests {
     fn a_write_is_repeated_if_the_host_creates_or_changes_the_row_meanwhile() {
         let mut state = State::new();
         for job in ["created", "changed"] {
-            assert!(state.keeping(&of_client(), &of_host(job)).is_none(), "{job}");
+            assert!(state.write_as_client(&client_ops(), &host_ops(job)).is_none(), "{job}");
             assert_eq!(state.owners(), (Origin::File, Origin::Agent, job.to_owned()));
         }
-        assert!(state.keeping(&of_client(), &[service(Delete, "", Origin::Catalog)]).is_none());
+        assert!(state.write_as_client(&client_ops(), &[service(Delete, "", Origin::Catalog)]).is_none());
     }
 
     #[test]
     fn new_rows_and_rows_that_the_transaction_deletes_first_belong_to_the_client() {
         let mut state = State::new();
         let of_catalog = (Origin::Catalog, Origin::Catalog, String::new());
-        state.keeping(&[of_client(), of_client()].concat(), &[]).unwrap().unwrap();
+        state.write_as_client(&[client_ops(), client_ops()].concat(), &[]).unwrap().unwrap();
         assert_eq!(state.owners(), of_catalog);
-        state.write(&of_host("job")).unwrap();
-        let anew = [&[service(Delete, "", Origin::Catalog)][..], &of_client()].concat();
-        state.keeping(&anew, &[]).unwrap().unwrap();
+        state.write(&host_ops("job")).unwrap();
+        let anew = [&[service(Delete, "", Origin::Catalog)][..], &client_ops()].concat();
+        state.write_as_client(&anew, &[]).unwrap().unwrap();
         assert_eq!(state.owners(), of_catalog);
     }
 }

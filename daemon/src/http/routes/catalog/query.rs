@@ -1,9 +1,9 @@
 //! Reads of the catalog.
 
-use super::checks::{each_checked, instances, write_checked};
-use super::choice::Choice;
+use super::checks::{each_with_checks, instances, write_with_checks};
 use super::json::{self, NoTags};
-use super::lookup::{Lookup, ResponseWriter, Stop};
+use super::lookup::{Lookup, LookupError, ResponseWriter};
+use super::selection::Selection;
 use crate::acl::Guard;
 use crate::http::filter::Filter;
 use crate::http::protocol::json::{list, string};
@@ -17,14 +17,14 @@ use std::ops::ControlFlow;
 /// A query and the datacenter it is for.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct CatalogLookup {
-    pub(crate) what: What,
-    pub(crate) choice: Choice,
+    pub(crate) kind: LookupKind,
+    pub(crate) selection: Selection,
     pub(crate) filter: Option<Filter>,
     pub(crate) datacenter: Box<str>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum What {
+pub(crate) enum LookupKind {
     /// All hosts.
     Nodes,
     /// All service names, each with its tags.
@@ -36,7 +36,7 @@ pub(crate) enum What {
     /// As above, with the services as a list.
     NodeServices { name: String },
     /// The instances of one service with their hosts and the checks of both.
-    Checked { name: String, passing: bool },
+    ServiceHealth { name: String, passing: bool },
     /// The checks of all instances of a service, without those of their hosts.
     ChecksOfService { name: String },
     /// All checks on a host.
@@ -52,13 +52,13 @@ fn is_id(name: &str) -> bool {
 }
 
 /// Returns the topic of a whole table.
-fn all(table: WatchKind) -> Topic {
+fn table_topic(table: WatchKind) -> Topic {
     Topic::prefix(table, b"")
 }
 
 /// Returns the topics of a query about all hosts, services and checks.
-pub(crate) fn of_everything() -> Vec<Topic> {
-    [WatchKind::Nodes, WatchKind::Services, WatchKind::Checks].map(all).into()
+pub(crate) fn all_topics() -> Vec<Topic> {
+    [WatchKind::Nodes, WatchKind::Services, WatchKind::Checks].map(table_topic).into()
 }
 
 /// Returns the index of the newest change of a host, service or check.
@@ -69,28 +69,33 @@ pub(crate) fn newest_index(view: &View) -> Result<Index, StateError> {
 }
 
 /// Returns the topics that a query about one service depends on.
-pub(crate) fn of_service(name: &str) -> Vec<Topic> {
+pub(crate) fn service_topics(name: &str) -> Vec<Topic> {
     let name = name.to_ascii_lowercase();
     [WatchKind::Services, WatchKind::Checks].map(|table| Topic::key(table, name.as_bytes())).into()
 }
 
 impl Lookup for CatalogLookup {
     fn topics(&self) -> Vec<Topic> {
-        match &self.what {
-            What::Nodes => vec![all(WatchKind::Nodes)],
-            What::Services if !self.depends_on_hosts() => vec![all(WatchKind::Services)],
-            What::Services => vec![all(WatchKind::Services), all(WatchKind::Nodes)],
-            What::Service { name } | What::Checked { name, .. } | What::ChecksOfService { name } => of_service(name),
-            What::Node { name } | What::NodeServices { name } if is_id(name) => {
-                vec![all(WatchKind::Nodes), all(WatchKind::Services)]
+        match &self.kind {
+            LookupKind::Nodes => vec![table_topic(WatchKind::Nodes)],
+            LookupKind::Services if !self.depends_on_hosts() => vec![table_topic(WatchKind::Services)],
+            LookupKind::Services => vec![table_topic(WatchKind::Services), table_topic(WatchKind::Nodes)],
+            LookupKind::Service { name }
+            | LookupKind::ServiceHealth { name, .. }
+            | LookupKind::ChecksOfService { name } => service_topics(name),
+            LookupKind::Node { name } | LookupKind::NodeServices { name } if is_id(name) => {
+                vec![table_topic(WatchKind::Nodes), table_topic(WatchKind::Services)]
             }
-            What::Node { name } | What::NodeServices { name } => {
-                vec![Topic::key(WatchKind::Nodes, name.to_ascii_lowercase().as_bytes()), all(WatchKind::Services)]
+            LookupKind::Node { name } | LookupKind::NodeServices { name } => {
+                vec![
+                    Topic::key(WatchKind::Nodes, name.to_ascii_lowercase().as_bytes()),
+                    table_topic(WatchKind::Services),
+                ]
             }
-            What::ChecksInState { .. } if self.choice.depends_on_hosts() => {
-                vec![all(WatchKind::Checks), all(WatchKind::Nodes)]
+            LookupKind::ChecksInState { .. } if self.selection.depends_on_hosts() => {
+                vec![table_topic(WatchKind::Checks), table_topic(WatchKind::Nodes)]
             }
-            What::ChecksOfNode { .. } | What::ChecksInState { .. } => vec![all(WatchKind::Checks)],
+            LookupKind::ChecksOfNode { .. } | LookupKind::ChecksInState { .. } => vec![table_topic(WatchKind::Checks)],
         }
     }
 
@@ -98,37 +103,39 @@ impl Lookup for CatalogLookup {
         let nodes = || view.catalog_index(CatalogTable::Nodes);
         let services = || view.catalog_index(CatalogTable::Services);
         let checks = || view.catalog_index(CatalogTable::Checks);
-        match &self.what {
-            What::Nodes => nodes(),
-            What::Services if !self.depends_on_hosts() => services(),
-            What::Service { name } | What::Checked { name, .. } | What::ChecksOfService { name } => {
-                view.service_index(name)
+        match &self.kind {
+            LookupKind::Nodes => nodes(),
+            LookupKind::Services if !self.depends_on_hosts() => services(),
+            LookupKind::Service { name }
+            | LookupKind::ServiceHealth { name, .. }
+            | LookupKind::ChecksOfService { name } => view.service_index(name),
+            LookupKind::Services | LookupKind::Node { .. } | LookupKind::NodeServices { .. } => {
+                Ok(nodes()?.max(services()?))
             }
-            What::Services | What::Node { .. } | What::NodeServices { .. } => Ok(nodes()?.max(services()?)),
-            What::ChecksInState { .. } if self.choice.depends_on_hosts() => Ok(nodes()?.max(checks()?)),
-            What::ChecksOfNode { .. } | What::ChecksInState { .. } => checks(),
+            LookupKind::ChecksInState { .. } if self.selection.depends_on_hosts() => Ok(nodes()?.max(checks()?)),
+            LookupKind::ChecksOfNode { .. } | LookupKind::ChecksInState { .. } => checks(),
         }
     }
 
-    fn is_common(&self) -> bool {
-        self.filter.is_none() && self.choice.near.is_none()
+    fn is_cacheable(&self) -> bool {
+        self.filter.is_none() && self.selection.near.is_none()
     }
 
-    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
-        match &self.what {
-            What::Nodes => self.nodes(view, guard, page),
-            What::Services => self.services(view, guard, page),
-            What::Service { name } => self.instances(name, view, guard, page),
-            What::Node { name } => self.node((name, "null"), ["{", "}"], view, guard, page),
-            What::NodeServices { name } => {
+    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+        match &self.kind {
+            LookupKind::Nodes => self.nodes(view, guard, page),
+            LookupKind::Services => self.services(view, guard, page),
+            LookupKind::Service { name } => self.instances(name, view, guard, page),
+            LookupKind::Node { name } => self.node((name, "null"), ["{", "}"], view, guard, page),
+            LookupKind::NodeServices { name } => {
                 self.node((name, "{\"Node\":null,\"Services\":null}"), ["[", "]"], view, guard, page)
             }
-            What::Checked { .. }
-            | What::ChecksOfService { .. }
-            | What::ChecksOfNode { .. }
-            | What::ChecksInState { .. } => {
+            LookupKind::ServiceHealth { .. }
+            | LookupKind::ChecksOfService { .. }
+            | LookupKind::ChecksOfNode { .. }
+            | LookupKind::ChecksInState { .. } => {
                 page.text("[");
-                self.checked(view, guard, page)?;
+                self.write_health(view, guard, page)?;
                 page.text("]");
                 Ok(())
             }
@@ -139,15 +146,15 @@ impl Lookup for CatalogLookup {
 impl CatalogLookup {
     /// Returns whether the list of service names depends on the hosts of their instances.
     fn depends_on_hosts(&self) -> bool {
-        self.choice.depends_on_hosts() || self.filter.is_some()
+        self.selection.depends_on_hosts() || self.filter.is_some()
     }
 
-    fn nodes(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
-        page.expect(view.node_count()?)?;
+    fn nodes(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+        page.check_row_count(view.node_count()?)?;
         page.text("[");
-        let is_shown = |node: &Node<'_>| self.choice.has_node(node) && guard.shows_node(node.name);
+        let is_shown = |node: &Node<'_>| self.selection.matches_node(node) && guard.shows_node(node.name);
         let mut nodes = view.nodes()?;
-        if let Some(near) = &self.choice.near {
+        if let Some(near) = &self.selection.near {
             near.arrange(&mut nodes, |row| (row.value.name, row.value.address));
         }
         for row in nodes.iter().filter(|row| is_shown(&row.value)) {
@@ -157,8 +164,8 @@ impl CatalogLookup {
         Ok(())
     }
 
-    fn services(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
-        page.expect(view.service_count()?)?;
+    fn services(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+        page.check_row_count(view.service_count()?)?;
         let mut services: BTreeMap<&str, Tags<'_>> = BTreeMap::new();
         let mut host: Option<(&str, bool)> = None;
         view.each_service(|node, row| {
@@ -173,7 +180,7 @@ impl CatalogLookup {
             if services.contains_key(row.value.name) || guard.shows_service(row.value.name) {
                 services.entry(row.value.name).or_default().add(row.value.tags.unwrap_or_default());
             }
-            Ok::<(), Stop>(())
+            Ok::<(), LookupError>(())
         })?;
         page.text("{");
         for (name, tags) in &services {
@@ -191,17 +198,17 @@ impl CatalogLookup {
         service: &Row<Service<'_>>,
         view: &View,
         page: &mut ResponseWriter,
-    ) -> Result<bool, Stop> {
+    ) -> Result<bool, LookupError> {
         let Some(filter) = &self.filter else { return Ok(true) };
         let Some(node) = view.node(node)? else { return Ok(false) };
         let instance = Instance { node, service: service.clone() };
         page.accepts(filter, |out| json::instance(out, &instance, &self.datacenter))
     }
 
-    fn instances(&self, name: &str, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
-        let instances = instances(view, (name, self.choice.near.as_ref()), page.rows_max())?;
+    fn instances(&self, name: &str, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+        let instances = instances(view, (name, self.selection.near.as_ref()), page.rows_max())?;
         page.text("[");
-        for instance in instances.iter().filter(|one| self.choice.has(one) && guard.shows_instance(one)) {
+        for instance in instances.iter().filter(|one| self.selection.matches(one) && guard.shows_instance(one)) {
             page.element(None, self.filter.as_ref(), |out| json::instance(out, instance, &self.datacenter))?;
         }
         page.text("]");
@@ -209,24 +216,25 @@ impl CatalogLookup {
     }
 
     /// Writes checks, or instances with their checks.
-    fn checked(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
-        match &self.what {
-            What::Checked { name, passing } => {
-                each_checked(view, (name, self.choice.near.as_ref()), page.rows_max(), |instance, checks| {
-                    let is_shown = self.choice.has(instance) && guard.shows_instance(instance);
+    fn write_health(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+        match &self.kind {
+            LookupKind::ServiceHealth { name, passing } => {
+                each_with_checks(view, (name, self.selection.near.as_ref()), page.rows_max(), |instance, checks| {
+                    let is_shown = self.selection.matches(instance) && guard.shows_instance(instance);
                     let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
                     if is_shown && (!*passing || is_passing()) {
-                        let write = |out: &mut Vec<u8>| write_checked(out, instance, checks, &self.datacenter);
+                        let write = |out: &mut Vec<u8>| write_with_checks(out, instance, checks, &self.datacenter);
                         page.element(None, self.filter.as_ref(), write)?;
                     }
                     Ok(ControlFlow::Continue(()))
                 })?;
             }
-            What::ChecksOfService { name } => {
-                let instances = instances(view, (name, self.choice.near.as_ref()), page.rows_max())?;
+            LookupKind::ChecksOfService { name } => {
+                let instances = instances(view, (name, self.selection.near.as_ref()), page.rows_max())?;
                 for of_host in instances.chunk_by(|a, b| a.node.value.name == b.node.value.name) {
                     let mut checks = Vec::new();
-                    for instance in of_host.iter().filter(|instance| self.choice.has_node(&instance.node.value)) {
+                    for instance in of_host.iter().filter(|instance| self.selection.matches_node(&instance.node.value))
+                    {
                         checks.extend(view.checks_of_instance(instance.node.value.name, instance.service.value.id)?);
                     }
                     // As in Consul, the checks of a host are ordered by their ids, regardless of their instances.
@@ -234,16 +242,16 @@ impl CatalogLookup {
                     self.checks(&checks, guard, page)?;
                 }
             }
-            What::ChecksOfNode { name } => {
+            LookupKind::ChecksOfNode { name } => {
                 if view.node_has_more_than(name, page.rows_max())? {
-                    return Err(Stop::TooMuch);
+                    return Err(LookupError::LimitExceeded);
                 }
                 self.checks(&view.checks_of_node(name)?, guard, page)?;
             }
-            What::ChecksInState { status, is_any } => {
-                page.expect(view.check_count()?)?;
+            LookupKind::ChecksInState { status, is_any } => {
+                page.check_row_count(view.check_count()?)?;
                 let mut checks = view.checks()?;
-                if let Some(near) = &self.choice.near {
+                if let Some(near) = &self.selection.near {
                     near.arrange(&mut checks, |row| (row.value.node, ""));
                 }
                 for check in checks.iter().filter(|check| *is_any || Some(check.value.status) == *status) {
@@ -252,12 +260,16 @@ impl CatalogLookup {
                     }
                 }
             }
-            What::Nodes | What::Services | What::Service { .. } | What::Node { .. } | What::NodeServices { .. } => {}
+            LookupKind::Nodes
+            | LookupKind::Services
+            | LookupKind::Service { .. }
+            | LookupKind::Node { .. }
+            | LookupKind::NodeServices { .. } => {}
         }
         Ok(())
     }
 
-    fn checks(&self, checks: &[Row<Check<'_>>], guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
+    fn checks(&self, checks: &[Row<Check<'_>>], guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         for check in checks.iter().filter(|check| guard.shows_check(&check.value)) {
             page.element(None, self.filter.as_ref(), |out| json::check(out, check, NoTags::Empty))?;
         }
@@ -266,7 +278,8 @@ impl CatalogLookup {
 
     /// Returns whether the selection contains the host with this name.
     fn has_host(&self, view: &View, name: &str) -> Result<bool, StateError> {
-        Ok(!self.choice.depends_on_hosts() || view.node(name)?.is_some_and(|row| self.choice.has_node(&row.value)))
+        Ok(!self.selection.depends_on_hosts()
+            || view.node(name)?.is_some_and(|row| self.selection.matches_node(&row.value)))
     }
 
     /// Writes the host with this name or id and its services, or `unknown` if the host does not exist. `around` has the brackets of an
@@ -278,7 +291,7 @@ impl CatalogLookup {
         view: &View,
         guard: &Guard,
         page: &mut ResponseWriter,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), LookupError> {
         let node = match view.node(name)? {
             None if is_id(name) => view.node_with_id(name)?,
             named => named,
@@ -289,7 +302,7 @@ impl CatalogLookup {
         };
         let name = node.value.name;
         if view.node_has_more_than(name, page.rows_max())? {
-            return Err(Stop::TooMuch);
+            return Err(LookupError::LimitExceeded);
         }
         page.text("{\"Node\":");
         page.write(|out| json::node(out, &node, &self.datacenter))?;

@@ -2,9 +2,9 @@
 
 use super::body::{CheckBody, NodeBody, ServiceBody};
 use super::owner::ReplacedRows;
-use super::{member, rights};
+use super::{member, permissions};
 use crate::acl::Guard;
-use crate::go_format::object::{self, Members, Object};
+use crate::go_format::object::{self, FieldList, Object};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::query::{check_datacenter, quoted};
@@ -27,12 +27,12 @@ pub(super) async fn register(context: &Context, api_request: &ApiRequest<'_>, bo
     request.checks.iter_mut().chain(&mut request.check).for_each(CheckBody::infer_kind);
     let registration = request.registration();
     for check in &registration.checks {
-        member::keep_check(context, registration.node.name, check.id).await?;
+        member::protect_check(context, registration.node.name, check.id).await?;
     }
     let is_kept = registration.skip_node_update
         && context.cluster.consensus.state().view()?.node(registration.node.name)?.is_some();
     if !is_kept {
-        let wrong = rights::new_identities(context, api_request, &[&registration.node]).await?;
+        let wrong = permissions::new_identities(context, api_request, &[&registration.node]).await?;
         wrong.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))?;
     }
     write(context, api_request, &registration, is_kept).await?;
@@ -50,12 +50,12 @@ async fn write(
     if let Some(why) = wanted.refusal() {
         return Err(ApiError::refused(why));
     }
-    let is_change = |view: &View| Ok(!rights::repeats_host(view, wanted)?);
-    if !context.is_there(request, is_change).await? {
+    let is_change = |view: &View| Ok(!permissions::repeats_host(view, wanted)?);
+    if !context.target_exists(request, is_change).await? {
         return Ok(());
     }
-    let allows = |guard: &Guard, view: &View| rights::register(guard, view, wanted);
-    let changes = context.changes(request);
+    let allows = |guard: &Guard, view: &View| permissions::register(guard, view, wanted);
+    let changes = context.client_proposer(request);
     let ops = operations(wanted, keeps_node);
     for _ in 0..TRIES_MAX {
         let replaced = ReplacedRows::read(context, &ops).await?;
@@ -63,8 +63,8 @@ async fn write(
             return changes.propose(&CatalogWrite::Register(wanted.clone()), allows).await.map(drop);
         }
         let txn = replaced.txn(&ops)?;
-        if let Some(answer) = txn.answer(changes.propose(&txn.ops, allows).await?.outcome) {
-            return answer.map(drop).map_err(refusal);
+        if let Some(response) = txn.client_response(changes.propose(&txn.ops, allows).await?.outcome) {
+            return response.map(drop).map_err(refusal);
         }
     }
     Err(ApiError::conflict("the host repeatedly changes the same rows; nothing was written, try again".to_owned()))
@@ -98,13 +98,13 @@ pub(super) async fn deregister(context: &Context, api_request: &ApiRequest<'_>, 
     }
     let Deregister { node, service_id, check_id, .. } = &request;
     if service_id.is_empty() && check_id.is_empty() {
-        member::keep(context, node).await?;
+        member::protect_node(context, node).await?;
     } else if service_id.is_empty() {
-        member::keep_check(context, node, check_id).await?;
+        member::protect_check(context, node, check_id).await?;
     }
     let gone = Deregistration { node, service_id, check_id };
-    let allows = |guard: &Guard, view: &View| rights::deregister(guard, view, &gone);
-    context.changes(api_request).propose(&CatalogWrite::Deregister(gone), allows).await?;
+    let allows = |guard: &Guard, view: &View| permissions::deregister(guard, view, &gone);
+    context.client_proposer(api_request).propose(&CatalogWrite::Deregister(gone), allows).await?;
     Ok(api_request.json(b"true".to_vec()))
 }
 
@@ -121,12 +121,12 @@ pub(super) struct Register {
 impl Object<'_> for Register {
     const NAME: &'static str = "RegisterRequest";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        self.node.shared_members(list);
-        list.member("SkipNodeUpdate", &mut self.skip_node_update, "Do not change a host that exists.");
-        list.member("Service", &mut self.service, "A service of the host.");
-        list.member("Check", &mut self.check, "A check of the host or of one of its services.");
-        list.member("Checks", &mut self.checks, "Several checks.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        self.node.shared_fields(list);
+        list.field("SkipNodeUpdate", &mut self.skip_node_update, "Do not change a host that exists.");
+        list.field("Service", &mut self.service, "A service of the host.");
+        list.field("Check", &mut self.check, "A check of the host or of one of its services.");
+        list.field("Checks", &mut self.checks, "Several checks.");
         list.ignored::<String>(&["Token"]);
         list.unsupported(&["Namespace"]);
     }
@@ -142,7 +142,7 @@ impl Register {
         if node.address.is_empty() && !skip_node_update {
             return Some("Must provide address if SkipNodeUpdate is not set".to_owned());
         }
-        if let Some(why) = node.bad_id() {
+        if let Some(why) = node.id_error() {
             return Some(why);
         }
         if let Some(service) = service {
@@ -187,11 +187,11 @@ pub(super) struct Deregister {
 impl Object<'_> for Deregister {
     const NAME: &'static str = "DeregisterRequest";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("Node", &mut self.node, "The name of the host. Alone: the host is removed, with everything on it.");
-        list.member("ServiceID", &mut self.service_id, "Remove only this service, with its checks.");
-        list.member("CheckID", &mut self.check_id, "Remove only this check.");
-        list.member("Datacenter", &mut self.datacenter, "The name of the datacenter; there is one.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("Node", &mut self.node, "The name of the host. Alone: the host is removed, with everything on it.");
+        list.field("ServiceID", &mut self.service_id, "Remove only this service, with its checks.");
+        list.field("CheckID", &mut self.check_id, "Remove only this check.");
+        list.field("Datacenter", &mut self.datacenter, "The name of the datacenter; there is one.");
         list.ignored::<String>(&["Address", "Token"]);
         list.unsupported(&["PeerName"]);
         list.scope();

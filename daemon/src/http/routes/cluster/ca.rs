@@ -1,7 +1,7 @@
 //! `/v1/cluster/ca`: shows and replaces the cluster's own certificate authority. Errors are JSON with accurate status codes.
 
 use crate::cluster::ca::{Generation, Stage};
-use crate::cluster::identity::{Authority, AuthorityError, Shown, pem};
+use crate::cluster::identity::{ClusterCa, ClusterCaError, TrustState, pem};
 use crate::http::audited::Attempt;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -23,29 +23,30 @@ pub(crate) const ROUTES: &[Route] = &[
     .handler(Handler::Member(|context, request, _| Box::pin(rotate(context, request)))),
 ];
 
-fn authority(context: &Context) -> Result<&Authority, ApiError> {
-    context.cluster.certificates.authority.as_ref().ok_or_else(|| refused(&AuthorityError::None))
+fn cluster_ca(context: &Context) -> Result<&ClusterCa, ApiError> {
+    context.cluster.certificates.ca.as_ref().ok_or_else(|| refused(&ClusterCaError::NoCa))
 }
 
 /// All of these errors depend on the present state of the cluster, so the same request may succeed later.
-fn refused(error: &AuthorityError) -> ApiError {
+fn refused(error: &ClusterCaError) -> ApiError {
     ApiError::conflict(chain(error))
 }
 
 async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let authority = authority(context)?;
-    let stored = authority.stored().map_err(|error| refused(&error))?;
-    let record = stored.ok_or_else(|| refused(&AuthorityError::None))?.record;
-    let shown = authority.shown();
+    let ca = cluster_ca(context)?;
+    let stored = ca.stored().map_err(|error| refused(&error))?;
+    let record = stored.ok_or_else(|| refused(&ClusterCaError::NoCa))?.record;
+    let shown = ca.trust_state();
     let authorities = record.generations().iter().map(|generation| describe(generation, &shown)).collect();
-    let waiting = authority.waiting().await.ok().map(|waiting| {
-        let one = |w: crate::cluster::identity::Waiting| RotationBlocker { id: w.node_id, name: w.name, why: w.why };
+    let waiting = ca.waiting().await.ok().map(|waiting| {
+        let one =
+            |w: crate::cluster::identity::PendingMember| RotationBlocker { id: w.node_id, name: w.name, why: w.why };
         waiting.into_iter().map(one).collect()
     });
-    Ok(request.serialized(&CaStatus { authorities, rotating: !record.is_settled(), waiting }))
+    Ok(request.respond_json(&CaStatus { authorities, rotating: !record.is_settled(), waiting }))
 }
 
-fn describe(generation: &Generation, shown: &Shown) -> CaInfo {
+fn describe(generation: &Generation, shown: &TrustState) -> CaInfo {
     let Generation { number, stage, certificate, sealing_key, .. } = generation;
     let validity = CertInfo::of(certificate).map(|facts| facts.validity);
     let (from, until) = validity.map_or((0, 0), |validity| (validity.not_before_ms, validity.not_after_ms));
@@ -66,12 +67,12 @@ fn describe(generation: &Generation, shown: &Shown) -> CaInfo {
 }
 
 async fn rotate(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let authority = authority(context)?;
+    let ca = cluster_ca(context)?;
     let mut attempt = Attempt::begin(context, request, "ca.rotate", "authority".to_owned());
-    let rotated = authority.rotate().await.map_err(|error| refused(&error));
+    let rotated = ca.rotate().await.map_err(|error| refused(&error));
     if let Ok(number) = &rotated {
-        attempt.was(format!("authority {number}"));
+        attempt.set_description(format!("authority {number}"));
     }
     attempt.end(&rotated);
-    Ok(request.serialized(&CaRotation { number: rotated? }))
+    Ok(request.respond_json(&CaRotation { number: rotated? }))
 }

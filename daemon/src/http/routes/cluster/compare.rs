@@ -16,10 +16,10 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
 
 async fn compare(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let comparison = context.cluster.consensus.comparison().compare().await.map_err(ApiError::Compare)?;
-    Ok(request.serialized(&answer(comparison)))
+    Ok(request.respond_json(&to_api(comparison)))
 }
 
-fn answer(comparison: Comparison) -> CompareResponse {
+fn to_api(comparison: Comparison) -> CompareResponse {
     let member = |MemberDigest { id, name, voter, digest, fenced }| {
         let (digest, why) = match digest {
             Ok(digest) => (Some(digest.to_string()), None),

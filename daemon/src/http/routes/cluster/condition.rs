@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A voter is unhealthy if the leader has had no contact with it for longer.
-const CONTACT_HEALTHY_MAX: Duration = Duration::from_secs(1);
+const LAST_CONTACT_THRESHOLD: Duration = Duration::from_secs(1);
 /// How long the leader may take to send its report. A leader that hangs must not delay the response for longer.
-const REPORT: Duration = Duration::from_secs(1);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The health of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,15 +29,16 @@ pub(super) struct Condition {
 pub(super) struct Conditions {
     members: BTreeMap<u64, Condition>,
     /// Whether the leader reports them, which also knows how many members may fail. Otherwise, this node has observed them.
-    pub(super) is_of_leader: bool,
+    pub(super) is_from_leader: bool,
 }
 
 impl Conditions {
     /// Asks for the health of all members. A follower with a stalled disk falls silent, but the leader has to be asked for its disk.
-    pub(super) async fn ask(consensus: &Consensus, status: &Status) -> Conditions {
+    pub(super) async fn fetch(consensus: &Consensus, status: &Status) -> Conditions {
         let leader = status.members.iter().find(|member| member.is_leader);
         let disk = async { consensus.member_disks().report_of(leader?.clone()).await };
-        let (mut conditions, disk) = tokio::join!(Box::pin(Conditions::of_contacts(consensus, status)), Box::pin(disk));
+        let (mut conditions, disk) =
+            tokio::join!(Box::pin(Conditions::fetch_from_peers(consensus, status)), Box::pin(disk));
         if let Some(MemberFault::DiskStalled(stall)) = disk
             && let Some(leader) = leader.and_then(|leader| conditions.members.get_mut(&leader.peer.id))
         {
@@ -47,37 +48,37 @@ impl Conditions {
     }
 
     /// Asks the leader, which has the most information, or else all other members.
-    async fn of_contacts(consensus: &Consensus, status: &Status) -> Conditions {
+    async fn fetch_from_peers(consensus: &Consensus, status: &Status) -> Conditions {
         // How long a member has been silent that has never answered a new leader is only in its report.
         let has_heard_all = status.members.iter().all(|member| member.is_leader || member.last_contact.is_some());
         if status.contact.is_leader && has_heard_all {
-            return Conditions::of_leader(status);
+            return Conditions::from_leader_status(status);
         }
         if status.leader.is_some()
-            && let Ok(Some(report)) = tokio::time::timeout(REPORT, consensus.membership().report()).await
+            && let Ok(Some(report)) = tokio::time::timeout(REPORT_TIMEOUT, consensus.membership().report()).await
         {
             match Report::decode(&report) {
-                Ok(report) => return Conditions::reported(&report),
+                Ok(report) => return Conditions::from_report(&report),
                 Err(error) => tracing::warn!(error = chain(&error), "the report of the leader cannot be read"),
             }
         }
         if status.contact.is_leader {
-            return Conditions::of_leader(status);
+            return Conditions::from_leader_status(status);
         }
-        Conditions::reached(status.node.id, consensus.reachability().await)
+        Conditions::from_probes(status.node.id, consensus.reachability().await)
     }
 
-    pub(super) fn of_leader(status: &Status) -> Conditions {
+    pub(super) fn from_leader_status(status: &Status) -> Conditions {
         let one = |member: &MemberStatus| {
             let silent = if member.is_leader { Some(Duration::ZERO) } else { member.last_contact };
             let fenced = member.fenced.then(|| "fenced: its state differs from that of the majority".to_owned());
             let doubt = fenced.or_else(|| member.progress?.fault());
             (member.peer.id, condition(silent, member.lag, status.last_log_index, doubt))
         };
-        Conditions { members: status.members.iter().map(one).collect(), is_of_leader: true }
+        Conditions { members: status.members.iter().map(one).collect(), is_from_leader: true }
     }
 
-    pub(super) fn reported(report: &Report) -> Conditions {
+    pub(super) fn from_report(report: &Report) -> Conditions {
         let end = report.servers.iter().find(|server| server.leader).map_or(0, |leader| leader.last_index);
         let one = |server: &ServerReport| {
             let silent = if server.leader { Duration::ZERO } else { Duration::from_micros(server.last_contact_us) };
@@ -89,28 +90,28 @@ impl Conditions {
             });
             (server.id, condition(Some(silent), Some(lag), end, doubt))
         };
-        Conditions { members: report.servers.iter().map(one).collect(), is_of_leader: true }
+        Conditions { members: report.servers.iter().map(one).collect(), is_from_leader: true }
     }
 
-    pub(super) fn reached(myself: u64, others: BTreeMap<u64, Result<(), String>>) -> Conditions {
-        let one = |(id, answer): (u64, Result<(), String>)| {
-            let (state, problem) = match answer {
+    pub(super) fn from_probes(myself: u64, others: BTreeMap<u64, Result<(), String>>) -> Conditions {
+        let one = |(id, response): (u64, Result<(), String>)| {
+            let (state, problem) = match response {
                 Ok(()) => (MemberState::Alive, None),
                 Err(why) => (MemberState::Down, Some(why)),
             };
             (id, Condition { state, problem, lag: None, last_index: None, last_contact: None })
         };
         let all = others.into_iter().chain([(myself, Ok(()))]);
-        Conditions { members: all.map(one).collect(), is_of_leader: false }
+        Conditions { members: all.map(one).collect(), is_from_leader: false }
     }
 
-    pub(super) fn of(&self, id: u64) -> Option<&Condition> {
+    pub(super) fn get(&self, id: u64) -> Option<&Condition> {
         self.members.get(&id)
     }
 
     /// Returns whether the leader can count on the vote of this member.
     pub(super) fn can_vote(&self, id: u64) -> bool {
-        self.is_of_leader && self.of(id).is_some_and(|member| member.state == MemberState::Alive)
+        self.is_from_leader && self.get(id).is_some_and(|member| member.state == MemberState::Alive)
     }
 }
 
@@ -119,7 +120,7 @@ impl Conditions {
 fn condition(silent: Option<Duration>, lag: Option<u64>, end: u64, doubt: Option<String>) -> Condition {
     let (state, problem) = match (silent, lag) {
         (None, _) => (MemberState::Down, Some("it has not answered this leader yet".to_owned())),
-        (Some(silent), _) if silent > CONTACT_HEALTHY_MAX => {
+        (Some(silent), _) if silent > LAST_CONTACT_THRESHOLD => {
             (MemberState::Down, Some(format!("silent for {} s", silent.as_secs())))
         }
         (Some(_), None) => (MemberState::Unhealthy, Some("the state of its log is not known yet".to_owned())),

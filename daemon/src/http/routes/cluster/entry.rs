@@ -1,16 +1,16 @@
 //! `POST /v1/cluster/init` and `POST /v1/cluster/join`: create a cluster with this node, or add this node to one.
 
-use crate::cluster::entry_requests::{EnterError, Entered, EntryKind, Requester};
+use crate::cluster::entry_requests::{EnterError, EntryKind, EntryOutcome, Requester};
 use crate::cluster::token::{Purpose, Token, is_contact};
-use crate::go_format::object::{self, Members, Object};
-use crate::http::config::{Host, Listening, USUAL_SOCKET, WaitingNode};
+use crate::go_format::object::{self, FieldList, Object};
+use crate::http::config::{DEFAULT_ADMIN_SOCKET, Host, ListenSocket, WaitingNode};
 use crate::http::context::{AgentNode, ApiRequest, Context};
+use crate::http::permissions::only_for_administrators;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::rights::only_for_administrators;
-use crate::http::route::{Handler, Method, RequestBody, Route, RouteBuilder, done};
+use crate::http::route::{Handler, Method, RequestBody, Route, RouteBuilder, ready_future};
 use crate::http::servers::Servers as _;
 use hyper::Response;
 use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
@@ -18,22 +18,24 @@ use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster(Method::Post, "/v1/cluster/init", "Form a new cluster, on a node without a cluster").handler(
         Handler::Node {
-            member: |context, _, _| done(Err(is_member(context))),
-            waiting: |waiting, request, _| Box::pin(enter(waiting, request, EntryKind::Init)),
+            member: |context, _, _| ready_future(Err(already_member_error(context))),
+            waiting: |waiting, request, _| Box::pin(init_or_join(waiting, request, EntryKind::Init)),
         },
     ),
     RouteBuilder::cluster(Method::Post, "/v1/cluster/join", "Join a cluster with a token, on a node without a cluster")
         .body(RequestBody::json::<JoinClusterRequest>())
         .handler(Handler::Node {
-            member: |context, request, body| Box::pin(replace(context, request, body)),
-            waiting: |waiting, request, body| Box::pin(async move { enter(waiting, request, join(body).await?).await }),
+            member: |context, request, body| Box::pin(replace_cluster(context, request, body)),
+            waiting: |waiting, request, body| {
+                Box::pin(async move { init_or_join(waiting, request, parse_join(body).await?).await })
+            },
         }),
 ];
 
 impl Object<'_> for JoinClusterRequest {
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("token", &mut self.token, "The join token.");
-        list.member("via", &mut self.via, "Members to ask first, as `host:port` of their peer listeners.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("token", &mut self.token, "The join token.");
+        list.field("via", &mut self.via, "Members to ask first, as `host:port` of their peer listeners.");
         list.require(&["token"]);
     }
 }
@@ -42,7 +44,7 @@ impl Object<'_> for JoinClusterRequest {
 const JOIN_LIMIT: Limit = Limit { bytes_max: 8192, advice: "The body consists of a token and a few addresses." };
 
 /// Lets a node join that has formed a cluster of its own, as it does without a configuration. Its cluster must have no data.
-async fn replace(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn replace_cluster(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let consensus = &context.cluster.consensus;
     let view = consensus.state().view()?;
     // The node itself is a service.
@@ -52,14 +54,14 @@ async fn replace(context: &Context, request: &ApiRequest<'_>, body: Upload) -> A
         || view.acl_bootstrapped()?.is_some();
     drop(view);
     if has_data || consensus.status().members.len() != 1 {
-        return Err(is_member(context));
+        return Err(already_member_error(context));
     }
-    let wish = join(body).await?;
+    let kind = parse_join(body).await?;
     let by = administrator(&context.host, request)?;
-    context.cluster.lobby.ask(wish, by).await.map_err(refused)?;
+    context.cluster.entry_handle.request(kind, by).await.map_err(refused)?;
     let identity = consensus.identity();
-    let found = Entered { cluster_id: identity.cluster_id, node_id: identity.node_id };
-    Ok(entered(request, &context.host, &found, true))
+    let found = EntryOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id };
+    Ok(entry_response(request, &context.host, &found, true))
 }
 
 /// Lets an agent join as an agent, if it has lost its servers, or as a server.
@@ -70,20 +72,20 @@ pub(crate) async fn join_from_agent(
     body: Upload,
 ) -> ApiResult {
     let by = administrator(&agent.host, request)?;
-    let wish = join(body).await?;
-    let restarts = matches!(&wish, EntryKind::Join { token, .. } if !matches!(token.purpose(), Purpose::Agent { .. }));
+    let kind = parse_join(body).await?;
+    let restarts = matches!(&kind, EntryKind::Join { token, .. } if !matches!(token.purpose(), Purpose::Agent { .. }));
     if restarts {
         agent.admit(route, request).await?;
         agent.remove(request, None).await?;
     } else if !agent.upstream.is_cut_off() {
-        return Err(uses_cluster());
+        return Err(already_joined_error());
     }
-    let found = agent.lobby.ask(wish, by).await.map_err(refused)?;
-    Ok(entered(request, &agent.host, &found, restarts))
+    let found = agent.entry_handle.request(kind, by).await.map_err(refused)?;
+    Ok(entry_response(request, &agent.host, &found, restarts))
 }
 
 /// The error of an agent that need not join.
-pub(crate) fn uses_cluster() -> ApiError {
+pub(crate) fn already_joined_error() -> ApiError {
     let text = "this host already uses a cluster through its agent, and its servers answer. To use another cluster, remove \
                 the token from its file, if it has one, run `konsulctl cluster leave` here, start the service again, and \
                 join. To make this host a server, join with a token that was created without --role agent";
@@ -91,7 +93,7 @@ pub(crate) fn uses_cluster() -> ApiError {
 }
 
 /// The error of a node that is already a member.
-fn is_member(context: &Context) -> ApiError {
+fn already_member_error(context: &Context) -> ApiError {
     let identity = context.cluster.consensus.identity();
     let cluster = uuid::Uuid::from_bytes(identity.cluster_id);
     let text = format!(
@@ -103,10 +105,10 @@ fn is_member(context: &Context) -> ApiError {
     ApiError::conflict(text)
 }
 
-async fn join(body: Upload) -> Result<EntryKind, ApiError> {
+async fn parse_join(body: Upload) -> Result<EntryKind, ApiError> {
     let text = upload::read(body, JOIN_LIMIT).await?;
     // The error may quote the body, which contains the secret.
-    let request: JoinClusterRequest = object::read_own(&text).map_err(|_| {
+    let request: JoinClusterRequest = object::read_native(&text).map_err(|_| {
         ApiError::bad_request(
             "join request: send {\"token\": \"konsul-join-v1.…\"}, and \"via\": [\"host:port\"] if needed",
         )
@@ -119,21 +121,22 @@ async fn join(body: Upload) -> Result<EntryKind, ApiError> {
 }
 
 /// Returns whether konsulctl finds the admin socket of this host by itself.
-fn has_usual_socket(host: &Host) -> bool {
-    host.admin_sockets().any(|listening: &Listening| listening.is_passed || listening.address == USUAL_SOCKET)
+fn has_default_socket(host: &Host) -> bool {
+    host.admin_sockets()
+        .any(|listening: &ListenSocket| listening.is_from_systemd || listening.address == DEFAULT_ADMIN_SOCKET)
 }
 
 /// Returns the client of a host that is in no cluster yet. Every client may let it enter one.
 fn requester(host: &Host, request: &ApiRequest<'_>) -> Requester {
     // Elsewhere, the commands that follow `init` must work without the socket, as they did before.
-    let has_admin_socket = matches!(request.client, Client::Local(_)) || has_usual_socket(host);
-    Requester { who: request.client.who(), from: request.client.to_string(), has_admin_socket }
+    let has_admin_socket = matches!(request.client, Client::Local(_)) || has_default_socket(host);
+    Requester { who: request.client.audit_name(), from: request.client.to_string(), has_admin_socket }
 }
 
 /// Returns the client of a host that leaves its cluster for another one. Where konsulctl finds the admin socket by itself, that takes an
 /// administrator of the host.
 fn administrator(host: &Host, request: &ApiRequest<'_>) -> Result<Requester, ApiError> {
-    if !matches!(request.client, Client::Local(_)) && has_usual_socket(host) {
+    if !matches!(request.client, Client::Local(_)) && has_default_socket(host) {
         return Err(only_for_administrators(host, "let it join another cluster", ""));
     }
     Ok(requester(host, request))
@@ -143,21 +146,21 @@ fn refused(error: EnterError) -> ApiError {
     let text = error.to_string();
     match error {
         EnterError::Busy { .. } | EnterError::Refused { .. } => ApiError::conflict(text),
-        EnterError::Unreachable { .. } => ApiError::not_in_time(text),
+        EnterError::Unreachable { .. } => ApiError::timed_out(text),
         EnterError::Failed { .. } => ApiError::refused(text),
         EnterError::Stopping => ApiError::no_cluster(text),
     }
 }
 
-async fn enter(waiting: &WaitingNode, request: &ApiRequest<'_>, wish: EntryKind) -> ApiResult {
+async fn init_or_join(waiting: &WaitingNode, request: &ApiRequest<'_>, kind: EntryKind) -> ApiResult {
     let by = requester(&waiting.host, request);
-    let found = waiting.lobby.ask(wish, by).await.map_err(refused)?;
-    Ok(entered(request, &waiting.host, &found, false))
+    let found = waiting.entry_handle.request(kind, by).await.map_err(refused)?;
+    Ok(entry_response(request, &waiting.host, &found, false))
 }
 
 /// Describes the cluster that this host has entered. `restarts`: whether its process starts again for that.
-fn entered(request: &ApiRequest<'_>, host: &Host, found: &Entered, restarts: bool) -> Response<Body> {
+fn entry_response(request: &ApiRequest<'_>, host: &Host, found: &EntryOutcome, restarts: bool) -> Response<Body> {
     let cluster_id = uuid::Uuid::from_bytes(found.cluster_id).to_string();
     let (node_id, name) = (found.node_id, host.node_name.clone());
-    request.serialized(&JoinedResponse { cluster_id, node_id, name, restarts })
+    request.respond_json(&JoinedResponse { cluster_id, node_id, name, restarts })
 }

@@ -4,14 +4,14 @@ use crate::cluster::audit::{self, event};
 use crate::cluster::ca::{self, CaRecord};
 use crate::cluster::identity::JoinSetupError;
 use crate::cluster::token::{self, Purpose, Token, TokenId};
-use crate::go_format::object::{self, Members, Object};
+use crate::go_format::object::{self, FieldList, Object};
 use crate::http::audited;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::value;
 use crate::http::protocol::query;
 use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::route::{Acl, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::route::{Acl, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder};
 use crate::raft::Consistency;
 use crate::telemetry::chain;
 use crate::tls::CertInfo;
@@ -36,14 +36,14 @@ pub(crate) const ROUTES: &[Route] = &[
         .body(RequestBody::optional_json::<JoinTokenRequest>())
         .handler(Handler::Member(|context, request, body| Box::pin(create(context, request, body)))),
     RouteBuilder::cluster(Method::Get, "/v1/cluster/join-token", "List the join tokens, without their secrets")
-        .reads(Reads::Consistency)
+        .reads(ReadParams::Consistency)
         .handler(Handler::Member(|context, request, _| Box::pin(list(context, request)))),
     RouteBuilder::cluster_write(Method::Delete, "/v1/cluster/join-token/{id}", "Revoke a join token")
         .acl(Acl::Management)
         .params(&[ID, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(revoke(context, request)))),
     RouteBuilder::cluster(Method::Get, "/v1/cluster/audit", "Read the audit, the oldest row first")
-        .reads(Reads::Consistency)
+        .reads(ReadParams::Consistency)
         .params(&[LIMIT, AFTER, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(audit(context, request)))),
 ];
@@ -54,25 +54,25 @@ const LIMIT: Param =
 const AFTER: Param = Param::new("after", "Only rows after the one with this id.");
 
 impl Object<'_> for JoinTokenRequest {
-    fn members(&mut self, list: &mut Members<'_>) {
+    fn fields(&mut self, list: &mut FieldList<'_>) {
         let roles =
             [JoinRole::Voter, JoinRole::Learner, JoinRole::Agent].map(|role| (to_state(role).word(), Some(role)));
-        list.member("ttl", &mut self.ttl, "The lifetime of the token, 1m to 720h. Default: 1h, and 24h for agents.");
+        list.field("ttl", &mut self.ttl, "The lifetime of the token, 1m to 720h. Default: 1h, and 24h for agents.");
         let uses = "The number of nodes that may join with it. Default: 1. For agents, 0 stands for any number and is the default.";
-        list.member("uses", &mut self.uses, uses);
+        list.field("uses", &mut self.uses, uses);
         list.choice("role", &mut self.role, &roles, "The role of these nodes. Default: voter.");
         let autoscale = "For agents of an autoscaling group: the token is valid until it is revoked, and its hosts are removed after one hour of silence.";
-        list.member("autoscale", &mut self.autoscale, autoscale);
+        list.field("autoscale", &mut self.autoscale, autoscale);
     }
 }
 
-const TTL_DEFAULT: Duration = Duration::from_secs(3_600);
+const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(3_600);
 /// The default for agents, which often join when a fleet is set up.
-const TTL_OF_AGENTS: Duration = Duration::from_secs(24 * 3_600);
-const TTL_MIN: Duration = Duration::from_secs(60);
-const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3_600);
+const AGENT_TOKEN_TTL: Duration = Duration::from_secs(24 * 3_600);
+const TOKEN_TTL_MIN: Duration = Duration::from_secs(60);
+const TOKEN_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// A joining node needs one address that answers. The others are alternatives.
-const CONTACTS: usize = 5;
+const CONTACT_POINTS_MAX: usize = 5;
 const AUDIT_LIMIT: u64 = 100;
 const AUDIT_LIMIT_MAX: u64 = 10_000;
 const REQUEST_LIMIT: Limit =
@@ -90,7 +90,7 @@ struct NewJoinToken {
 
 impl NewJoinToken {
     fn parse(body: &[u8]) -> Result<NewJoinToken, ApiError> {
-        let request: JoinTokenRequest = object::read_own(body).map_err(|why| {
+        let request: JoinTokenRequest = object::read_native(body).map_err(|why| {
             let example = r#"send {"ttl": "24h", "uses": 1, "role": "voter"}, or nothing"#;
             ApiError::bad_request(format!("token request: {why}; {example}"))
         })?;
@@ -103,7 +103,7 @@ impl NewJoinToken {
             }
             return Ok(NewJoinToken { ttl: None, uses: 0, role });
         }
-        let (ttl, uses_min) = if role == JoinRole::Agent { (TTL_OF_AGENTS, 0) } else { (TTL_DEFAULT, 1) };
+        let (ttl, uses_min) = if role == JoinRole::Agent { (AGENT_TOKEN_TTL, 0) } else { (TOKEN_TTL_DEFAULT, 1) };
         let ttl = request.ttl.as_deref().map_or(Ok(ttl), parse_ttl)?;
         let uses = request.uses.unwrap_or(uses_min);
         if !(uses_min..=JOIN_TOKEN_USES_MAX).contains(&uses) {
@@ -116,55 +116,55 @@ impl NewJoinToken {
 
 fn parse_ttl(text: &str) -> Result<Duration, ApiError> {
     let nanos = query::parse_duration(text.as_bytes()).and_then(|nanos| u64::try_from(nanos).ok());
-    let ttl = nanos.map(Duration::from_nanos).filter(|ttl| (TTL_MIN..=TTL_MAX).contains(ttl));
+    let ttl = nanos.map(Duration::from_nanos).filter(|ttl| (TOKEN_TTL_MIN..=TOKEN_TTL_MAX).contains(ttl));
     ttl.ok_or_else(|| {
         ApiError::bad_request(format!("`ttl` is {text:?}; a token lasts from 1m to 720h (30 days), as in \"24h\""))
     })
 }
 
 async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wish = NewJoinToken::parse(&upload::read(body, REQUEST_LIMIT).await?)?;
+    let options = NewJoinToken::parse(&upload::read(body, REQUEST_LIMIT).await?)?;
     if let Some(setup) = &context.cluster.certificates.join_setup {
         setup.complete().await.map_err(|error| match error {
             JoinSetupError::Stopping => ApiError::stopping(),
-            JoinSetupError::NotWritten => ApiError::not_in_time(error.to_string()),
+            JoinSetupError::NotWritten => ApiError::timed_out(error.to_string()),
             error => ApiError::conflict(chain(&error)),
         })?;
     }
-    let pin = pin(context).await?;
-    let purpose = if wish.role == JoinRole::Agent { Purpose::Agent { pin } } else { Purpose::Join { pin } };
+    let pin = ca_pin(context).await?;
+    let purpose = if options.role == JoinRole::Agent { Purpose::Agent { pin } } else { Purpose::Join { pin } };
     let token = token::generate(purpose, contacts(context), &SystemRandom::new())
         .map_err(|error| ApiError::Unexpected { what: error.to_string() })?;
     let created_ms = context.host.clock.wall().as_millis();
-    let expires_ms = wish.ttl.map_or(JOIN_TOKEN_UNTIL_REVOKED, |ttl| created_ms.saturating_add(millis(ttl)));
-    let (who, from) = (context.who(request), request.client.to_string());
+    let expires_ms = options.ttl.map_or(JOIN_TOKEN_UNTIL_REVOKED, |ttl| created_ms.saturating_add(millis(ttl)));
+    let (who, from) = (context.audit_name(request), request.client.to_string());
     let origin = audit::origin(&from, &context.host.node_name);
     let create = CreateJoinToken {
         id: token.id().bytes(),
         key: token::public_key(&token),
-        role: to_state(wish.role),
-        uses_max: if wish.uses == 0 { JOIN_TOKEN_USES_ANY } else { wish.uses },
+        role: to_state(options.role),
+        uses_max: if options.uses == 0 { JOIN_TOKEN_USES_ANY } else { options.uses },
         created_ms,
         expires_ms,
         by: &who,
         from: &origin,
     };
     context.cluster.consensus.propose(&create).await.map_err(ApiError::conflict_if_refused)?;
-    let ttl = wish.ttl.map_or_else(|| "unlimited".to_owned(), |ttl| format!("{ttl:?}"));
-    let what = format!("token {} role={} uses={} ttl={ttl}", token.id(), to_state(wish.role).word(), wish.uses);
-    audited::logged(context, request, event::TOKEN_CREATE, what);
-    let mut response = request.serialized(&answer(&token, &wish, expires_ms));
+    let ttl = options.ttl.map_or_else(|| "unlimited".to_owned(), |ttl| format!("{ttl:?}"));
+    let what = format!("token {} role={} uses={} ttl={ttl}", token.id(), to_state(options.role).word(), options.uses);
+    audited::log_only(context, request, event::TOKEN_CREATE, what);
+    let mut response = request.respond_json(&to_api(&token, &options, expires_ms));
     // This is the only response that contains the secret, so no cache may store it.
     response.headers_mut().insert(CACHE_CONTROL, value::NO_STORE);
     Ok(response)
 }
 
-fn answer(token: &Token, wish: &NewJoinToken, expires_ms: u64) -> JoinTokenResponse {
+fn to_api(token: &Token, options: &NewJoinToken, expires_ms: u64) -> JoinTokenResponse {
     JoinTokenResponse {
         token: token.render(),
         id: token.id().to_string(),
-        role: wish.role,
-        uses: (wish.uses > 0).then_some(wish.uses),
+        role: options.role,
+        uses: (options.uses > 0).then_some(options.uses),
         expires_at: expiry(expires_ms),
     }
 }
@@ -175,7 +175,7 @@ fn expiry(expires_ms: u64) -> Option<String> {
 }
 
 /// Returns the fingerprint by which a joining node recognizes this cluster: the key of its CA.
-async fn pin(context: &Context) -> Result<[u8; 32], ApiError> {
+async fn ca_pin(context: &Context) -> Result<[u8; 32], ApiError> {
     let view = context.view(Consistency::Leader).await?;
     let Some((record, _)) = view.record(ca::KEY.as_bytes())? else {
         let text = "this cluster has no certificate authority of its own, so nodes cannot join it with a token: its \
@@ -195,18 +195,18 @@ fn contacts(context: &Context) -> Vec<String> {
     let mut members = context.cluster.consensus.status().members;
     members.sort_by_key(|member| (!member.is_leader, !member.voter, member.peer.id));
     let rpc = members.into_iter().map(|member| member.peer.info.rpc).filter(|rpc| token::is_contact(rpc));
-    rpc.take(CONTACTS).collect()
+    rpc.take(CONTACT_POINTS_MAX).collect()
 }
 
 async fn revoke(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let text = String::from_utf8_lossy(request.rest);
+    let text = String::from_utf8_lossy(request.path_suffix);
     let id = TokenId::parse(&text).ok_or_else(|| {
         let text = format!(
             "{text:?} is not a token id, which has eight characters of a-z and 2-7; see `konsulctl cluster tokens`"
         );
         ApiError::bad_request(text)
     })?;
-    let (who, from) = (context.who(request), request.client.to_string());
+    let (who, from) = (context.audit_name(request), request.client.to_string());
     let now_ms = context.host.clock.wall().as_millis();
     let origin = audit::origin(&from, &context.host.node_name);
     let revoke = RevokeJoinToken { id: id.bytes(), now_ms, by: &who, from: &origin };
@@ -214,10 +214,10 @@ async fn revoke(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     if !revoked.outcome {
         let text =
             format!("the token {id} does not exist: it has expired and was deleted, or belongs to another cluster");
-        return Err(ApiError::absent(text));
+        return Err(ApiError::not_found(text));
     }
-    audited::logged(context, request, event::TOKEN_REVOKE, format!("token {id}"));
-    Ok(request.serialized(&JoinTokenRevoked { id: id.to_string() }))
+    audited::log_only(context, request, event::TOKEN_REVOKE, format!("token {id}"));
+    Ok(request.respond_json(&JoinTokenRevoked { id: id.to_string() }))
 }
 
 async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
@@ -226,7 +226,7 @@ async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let (mut tokens, hosts) = (view.join_tokens()?, view.agent_hosts()?);
     tokens.sort_by_key(|token| (token.created_ms, token.id));
     let infos: Vec<JoinTokenInfo> = tokens.iter().map(|token| info(token, &hosts, now_ms)).collect();
-    Ok(request.serialized(&infos))
+    Ok(request.respond_json(&infos))
 }
 
 /// Describes a token. `hosts` are all agents.
@@ -277,7 +277,7 @@ async fn audit(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
             "`limit` is {limit}; 1 to {AUDIT_LIMIT_MAX} rows are returned at a time"
         )));
     }
-    let after = request.query.first("after").map(parse_place).transpose()?;
+    let after = request.query.first("after").map(parse_audit_id).transpose()?;
     let view = context.requested_view(request.options).await?;
     let rows = view.audit(after, usize::try_from(limit).expect("at most ten thousand"))?;
     let row = |row: &konsul_state::AuditRow<'_>| {
@@ -294,10 +294,10 @@ async fn audit(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         }
     };
     let rows: Vec<AuditRow> = rows.iter().map(row).collect();
-    Ok(request.serialized(&rows))
+    Ok(request.respond_json(&rows))
 }
 
-fn parse_place(text: &[u8]) -> Result<AuditId, ApiError> {
+fn parse_audit_id(text: &[u8]) -> Result<AuditId, ApiError> {
     let place = std::str::from_utf8(text).ok().and_then(|text| text.split_once('.'));
     let place = place.and_then(|(index, seq)| Some(AuditId { index: index.parse().ok()?, seq: seq.parse().ok()? }));
     place.ok_or_else(|| ApiError::bad_request("`after` is the `id` of a row, as in after=1234.0"))
@@ -318,21 +318,24 @@ mod tests {
 
     #[test]
     fn by_default_a_token_admits_one_voter_within_an_hour() {
-        let wish = |body: &str| NewJoinToken::parse(body.as_bytes());
-        let usual = NewJoinToken { ttl: Some(TTL_DEFAULT), uses: 1, role: JoinRole::Voter };
+        let options = |body: &str| NewJoinToken::parse(body.as_bytes());
+        let usual = NewJoinToken { ttl: Some(TOKEN_TTL_DEFAULT), uses: 1, role: JoinRole::Voter };
         for body in ["", " \n", "{}"] {
-            assert_eq!(wish(body).unwrap(), usual);
+            assert_eq!(options(body).unwrap(), usual);
         }
-        let other = wish(r#"{"ttl":"24h","uses":1000,"role":"learner"}"#).unwrap();
+        let other = options(r#"{"ttl":"24h","uses":1000,"role":"learner"}"#).unwrap();
         let ttl = Some(Duration::from_secs(86_400));
         assert_eq!(other, NewJoinToken { ttl, uses: 1000, role: JoinRole::Learner });
         for body in [r#"{"role":"agent"}"#, r#"{"role":"agent","uses":0}"#] {
-            assert_eq!(wish(body).unwrap(), NewJoinToken { ttl: Some(TTL_OF_AGENTS), uses: 0, role: JoinRole::Agent });
+            assert_eq!(
+                options(body).unwrap(),
+                NewJoinToken { ttl: Some(AGENT_TOKEN_TTL), uses: 0, role: JoinRole::Agent }
+            );
         }
-        let autoscaled = wish(r#"{"role":"agent","autoscale":true}"#).unwrap();
+        let autoscaled = options(r#"{"role":"agent","autoscale":true}"#).unwrap();
         assert_eq!(autoscaled, NewJoinToken { ttl: None, uses: 0, role: JoinRole::Agent });
         for ttl in ["1m", "60s", "720h", "1h30m"] {
-            assert!(wish(&format!(r#"{{"ttl":"{ttl}"}}"#)).is_ok(), "{ttl}");
+            assert!(options(&format!(r#"{{"ttl":"{ttl}"}}"#)).is_ok(), "{ttl}");
         }
     }
 
@@ -362,10 +365,10 @@ mod tests {
     }
 
     #[test]
-    fn a_place_in_the_audit_is_an_index_and_a_number() {
-        assert_eq!(parse_place(b"12.3").unwrap(), AuditId { index: 12, seq: 3 });
+    fn an_audit_id_is_an_index_and_a_number() {
+        assert_eq!(parse_audit_id(b"12.3").unwrap(), AuditId { index: 12, seq: 3 });
         for text in [&b""[..], b"12", b"12.", b".3", b"12.65536", b"a.b", b"\xff.0"] {
-            assert!(parse_place(text).is_err(), "{text:?}");
+            assert!(parse_audit_id(text).is_err(), "{text:?}");
         }
     }
 
@@ -398,9 +401,12 @@ mod tests {
         let by = "http client".to_owned();
         let revoked =
             konsul_state::JoinToken { revoked: Some(konsul_state::JoinTokenRevoked { at_ms: 1_700, by }), ..token };
-        let told = info(&revoked, &[], 9_000);
-        assert_eq!(told.state, JoinTokenState::Revoked);
-        assert_eq!(told.revoked_at.as_deref(), Some("1970-01-01T00:00:01.700Z"));
-        assert_eq!((told.used_by[0].name.as_str(), told.used_by[0].at.as_str()), ("n4", "1970-01-01T00:00:01.500Z"));
+        let reported = info(&revoked, &[], 9_000);
+        assert_eq!(reported.state, JoinTokenState::Revoked);
+        assert_eq!(reported.revoked_at.as_deref(), Some("1970-01-01T00:00:01.700Z"));
+        assert_eq!(
+            (reported.used_by[0].name.as_str(), reported.used_by[0].at.as_str()),
+            ("n4", "1970-01-01T00:00:01.500Z")
+        );
     }
 }

@@ -2,7 +2,7 @@
 //! Every node accepts these requests.
 
 use crate::cluster::audit::{self, event};
-use crate::go_format::object::{self, Members, Object};
+use crate::go_format::object::{self, FieldList, Object};
 use crate::http::audited::{self, Attempt};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -33,9 +33,9 @@ const fn route(template: &'static str, summary: &'static str) -> RouteBuilder {
 }
 
 impl Object<'_> for api::MembershipRequest {
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("node", &mut self.node, "The id or name of the node. Without it, the answering node leaves.");
-        list.member("force", &mut self.force, "Allow that the cluster survives fewer failures afterwards.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("node", &mut self.node, "The id or name of the node. Without it, the answering node leaves.");
+        list.field("force", &mut self.force, "Allow that the cluster survives fewer failures afterwards.");
     }
 }
 
@@ -44,7 +44,7 @@ pub(crate) const NODE_LIMIT: Limit = Limit { bytes_max: 4096, advice: "The body 
 
 async fn change(context: &Context, api_request: &ApiRequest<'_>, op: MembershipOp, body: Upload) -> ApiResult {
     let text = upload::read(body, NODE_LIMIT).await?;
-    let request: api::MembershipRequest = object::read_own(&text).map_err(|why| {
+    let request: api::MembershipRequest = object::read_native(&text).map_err(|why| {
         ApiError::bad_request(format!("membership request: {why}; send {{\"node\": \"<id or name>\"}}"))
     })?;
     let node = match (request.node, op) {
@@ -58,24 +58,24 @@ async fn change(context: &Context, api_request: &ApiRequest<'_>, op: MembershipO
     };
     if op == MembershipOp::Remove && context.cluster.consensus.state().view()?.agent_host(&node)?.is_some() {
         remove_agent(context, api_request, &node).await?;
-        return Ok(api_request.serialized(&removed_agent(node)));
+        return Ok(api_request.respond_json(&removed_agent(node)));
     }
-    let done = bring_about(context, api_request, MembershipRequest { op, node, force: request.force }).await?;
-    Ok(api_request.serialized(&answer(done)))
+    let done = apply_change(context, api_request, MembershipRequest { op, node, force: request.force }).await?;
+    Ok(api_request.respond_json(&to_api(done)))
 }
 
 /// Removes an agent. The state machine writes the row of the audit.
 pub(crate) async fn remove_agent(context: &Context, request: &ApiRequest<'_>, name: &str) -> Result<(), ApiError> {
-    let (who, from) = (context.who(request), request.client.to_string());
+    let (who, from) = (context.audit_name(request), request.client.to_string());
     let origin = audit::origin(&from, &context.host.node_name);
     let remove = RemoveAgent { name, now_ms: context.host.clock.wall().as_millis(), by: &who, from: &origin };
     context.cluster.consensus.propose(&remove).await.map_err(ApiError::conflict_if_refused)?;
-    audited::logged(context, request, event::AGENT_REMOVE, format!("agent {name}"));
+    audited::log_only(context, request, event::AGENT_REMOVE, format!("agent {name}"));
     Ok(())
 }
 
 /// Changes the membership, and records the client in the audit.
-pub(crate) async fn bring_about(
+pub(crate) async fn apply_change(
     context: &Context,
     api_request: &ApiRequest<'_>,
     request: MembershipRequest,
@@ -91,7 +91,7 @@ pub(crate) async fn bring_about(
     let mut attempt = attempt(format!("node {}{forced}", request.node));
     let done = consensus.membership().change_membership(request).await;
     if let Ok(done) = &done {
-        attempt.was(format!("{} (node {}){forced}", done.name, done.id));
+        attempt.set_description(format!("{} (node {}){forced}", done.name, done.id));
     }
     attempt.end(&done);
     done
@@ -108,10 +108,10 @@ fn event_of(op: MembershipOp) -> &'static str {
 
 /// Returns the response after the removal of an agent.
 pub(crate) fn removed_agent(name: String) -> api::MembershipResponse {
-    answer(MembershipOutcome { id: 0, name, done: Completion::Now, voters: 0, tolerance: 0 })
+    to_api(MembershipOutcome { id: 0, name, done: Completion::Now, voters: 0, tolerance: 0 })
 }
 
-fn answer(done: MembershipOutcome) -> api::MembershipResponse {
+fn to_api(done: MembershipOutcome) -> api::MembershipResponse {
     let MembershipOutcome { id, name, done, voters, tolerance } = done;
     let (already, pending) = match done {
         Completion::Now => (false, None),

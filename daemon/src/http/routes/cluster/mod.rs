@@ -10,13 +10,13 @@ pub(crate) mod membership;
 pub(crate) mod sessions;
 pub(crate) mod upgrade;
 
-use crate::go_format::object::{self, Members, Object};
+use crate::go_format::object::{self, FieldList, Object};
 use crate::http::audited;
-use crate::http::config::{Listening, WaitingNode};
+use crate::http::config::{ListenSocket, WaitingNode};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Upload};
-use crate::http::route::{Handler, Method, Reads, RequestBody, Route, RouteBuilder, done};
+use crate::http::route::{Handler, Method, ReadParams, RequestBody, Route, RouteBuilder, ready_future};
 use crate::raft;
 use crate::telemetry::chain;
 use condition::Conditions;
@@ -36,15 +36,15 @@ pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster(Method::Get, "/v1/cluster/status", "Read the cluster's status as this node sees it").handler(
         Handler::Node {
             member: |context, request, _| Box::pin(status(context, request)),
-            waiting: |waiting, request, _| done(Ok(request.serialized(&without_cluster(waiting)))),
+            waiting: |waiting, request, _| ready_future(Ok(request.respond_json(&without_cluster(waiting)))),
         },
     ),
     RouteBuilder::cluster(Method::Get, "/v1/cluster/leader", "Read the leader")
-        .handler(Handler::Member(|context, request, _| done(leader(context, request)))),
+        .handler(Handler::Member(|context, request, _| ready_future(leader(context, request)))),
     RouteBuilder::cluster(Method::Get, "/v1/cluster/peers", "List the members")
         .handler(Handler::Member(|context, request, _| Box::pin(peers(context, request)))),
     RouteBuilder::cluster(Method::Get, "/v1/cluster/digest", "Compute a hash of the replicated state")
-        .reads(Reads::Index)
+        .reads(ReadParams::Index)
         .handler(Handler::Member(|context, request, _| Box::pin(digest(context, request)))),
     build_snapshot(Method::Put),
     build_snapshot(Method::Post),
@@ -66,31 +66,31 @@ const fn transfer_leadership(method: Method) -> Route {
 }
 
 impl Object<'_> for TransferRequest {
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("to", &mut self.to, "The id or name of the new leader. Default: the best follower.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("to", &mut self.to, "The id or name of the new leader. Default: the best follower.");
     }
 }
 
 async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let mut described = describe(context).await;
-    described.node.listening = listeners(&context.host.listening);
-    Ok(request.serialized(&described))
+    described.node.listening = listeners(&context.host.sockets);
+    Ok(request.respond_json(&described))
 }
 
 fn leader(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let leader = context.cluster.consensus.leader();
     let leader = leader.ok_or(ApiError::Transfer(raft::TransferError::NoLeader))?;
-    Ok(request.serialized(&leader_of(leader)))
+    Ok(request.respond_json(&leader_of(leader)))
 }
 
 async fn peers(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    Ok(request.serialized(&describe(context).await.members))
+    Ok(request.respond_json(&describe(context).await.members))
 }
 
 /// Returns a hash of the state. With `?index=N`, waits for a state that contains at least the entries up to N.
 async fn digest(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let consensus = &context.cluster.consensus;
-    if let Some(index) = request.options.seen {
+    if let Some(index) = request.options.seen_index {
         let come = consensus.watches().applied_at_least(Index::new(index));
         let come = tokio::select! {
             come = tokio::time::timeout(request.options.wait, come) => come.is_ok(),
@@ -99,7 +99,7 @@ async fn digest(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         if !come {
             let applied = consensus.watches().applied();
             let text = format!("this node is at index {applied}, not yet at {index}; try again or ask another node");
-            return Err(ApiError::not_in_time(text));
+            return Err(ApiError::timed_out(text));
         }
     }
     // Works on a fenced node as well, because operators need to know its content.
@@ -110,44 +110,44 @@ async fn digest(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         Ok::<_, StateError>((index, view.digest()?))
     });
     let (index, digest) = digested.await??;
-    Ok(request.serialized(&DigestResponse { index: index.get(), digest: digest.to_string() }))
+    Ok(request.respond_json(&DigestResponse { index: index.get(), digest: digest.to_string() }))
 }
 
 /// Builds a snapshot of this node's state, so that its log can be purged.
 async fn snapshot(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let info = context.cluster.consensus.snapshot().await?;
     let sha256 = hex(&info.sha256);
-    Ok(request.serialized(&SnapshotResponse { index: info.index, term: info.term, bytes: info.bytes, sha256 }))
+    Ok(request.respond_json(&SnapshotResponse { index: info.index, term: info.term, bytes: info.bytes, sha256 }))
 }
 
 async fn transfer(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = upload::read(body, membership::NODE_LIMIT).await?;
-    let request: TransferRequest = object::read_own(&text)
+    let request: TransferRequest = object::read_native(&text)
         .map_err(|why| ApiError::bad_request(format!("transfer request: {why}; send {{\"to\": \"<node>\"}}")))?;
     let moved = audited::transfer(context, api_request, request.to.as_deref()).await;
     let (from, to, took) = moved.map_err(ApiError::Transfer)?;
-    Ok(api_request.serialized(&TransferResponse { from: leader_of(from), to: leader_of(to), took_ms: millis(took) }))
+    Ok(api_request.respond_json(&TransferResponse { from: leader_of(from), to: leader_of(to), took_ms: millis(took) }))
 }
 
 /// The status of a node that is in no cluster yet.
 fn without_cluster(waiting: &WaitingNode) -> ClusterStatus {
-    let doing = waiting.lobby.doing();
+    let doing = waiting.entry_handle.activity();
     let node = NodeStatus {
         name: waiting.host.node_name.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        waiting: Some(doing.what),
+        waiting: Some(doing.description),
         contacts: doing.contacts,
-        listening: listeners(&waiting.host.listening),
+        listening: listeners(&waiting.host.sockets),
         ..NodeStatus::default()
     };
     ClusterStatus { node, ..ClusterStatus::default() }
 }
 
-fn listeners(listening: &[Listening]) -> Vec<Listener> {
-    let one = |found: &Listening| Listener {
+fn listeners(listening: &[ListenSocket]) -> Vec<Listener> {
+    let one = |found: &ListenSocket| Listener {
         name: found.name.to_owned(),
         address: found.address.clone(),
-        held_by: if found.is_passed { "service manager" } else { "konsuld" }.to_owned(),
+        held_by: if found.is_from_systemd { "service manager" } else { "konsuld" }.to_owned(),
     };
     listening.iter().map(one).collect()
 }
@@ -156,20 +156,20 @@ fn listeners(listening: &[Listening]) -> Vec<Listener> {
 pub(crate) async fn describe(context: &Context) -> ClusterStatus {
     let (consensus, certificates) = (&context.cluster.consensus, &context.cluster.certificates);
     let status = consensus.status();
-    let conditions = Conditions::ask(consensus, &status).await;
-    let mut described = of_raft(status, &conditions);
+    let conditions = Conditions::fetch(consensus, &status).await;
+    let mut described = cluster_status(status, &conditions);
     let newest = consensus.state().view().and_then(|view| view.times()).map_or(0, |times| times.wall_ms);
     described.node.newest_write = (newest > 0).then(|| rfc3339(newest));
     described.node.warnings = certificates.warnings();
     described.node.certificate = certificates.certificate().map(|own| OwnCertificate {
         not_before: rfc3339(own.facts.validity.not_before_ms),
         not_after: rfc3339(own.facts.validity.not_after_ms),
-        expires_in_s: own.left.as_secs(),
-        authority: own.authority,
+        expires_in_s: own.remaining.as_secs(),
+        authority: own.ca,
     });
     for member in &mut described.members {
         member.encryption = certificates.encryption(member.id).map(|encryption| encryption.as_str().to_owned());
-        member.behind_ms = match conditions.of(member.id).and_then(|known| known.last_index) {
+        member.behind_ms = match conditions.get(member.id).and_then(|known| known.last_index) {
             Some(_) if member.lag == Some(0) => Some(0),
             Some(last) => raft::lag_time(consensus, last).map(millis),
             None => None,
@@ -193,7 +193,7 @@ fn agents(view: &View) -> Result<Option<Agents>, StateError> {
     Ok((!hosts.is_empty()).then(|| Agents { count: to_u64(hosts.len()), silent }))
 }
 
-fn of_raft(status: raft::Status, conditions: &Conditions) -> ClusterStatus {
+fn cluster_status(status: raft::Status, conditions: &Conditions) -> ClusterStatus {
     let can_vote = |id: &u64| conditions.can_vote(*id);
     let spare = |set: &BTreeSet<u64>| set.iter().filter(|id| can_vote(id)).count().saturating_sub(majority(set.len()));
     let tolerance = status.voter_sets.iter().map(spare).min().unwrap_or(0);
@@ -205,7 +205,7 @@ fn of_raft(status: raft::Status, conditions: &Conditions) -> ClusterStatus {
         cluster_id: status.cluster_id.map(|id| uuid::Uuid::from_bytes(id).to_string()).unwrap_or_default(),
         has_quorum: status.contact.known_leader,
         failure_tolerance: u32::try_from(tolerance).unwrap_or(u32::MAX),
-        healthy: conditions.is_of_leader.then_some(healthy),
+        healthy: conditions.is_from_leader.then_some(healthy),
         leader: status.leader.map(leader_of),
         members: status.members.into_iter().map(|member| member_of(member, conditions)).collect(),
         agents: None,
@@ -232,7 +232,7 @@ fn leader_of(peer: raft::Peer) -> Leader {
 }
 
 fn member_of(member: raft::MemberStatus, conditions: &Conditions) -> Member {
-    let condition = conditions.of(member.peer.id);
+    let condition = conditions.get(member.peer.id);
     let role = match (member.is_leader, member.voter) {
         (true, _) => Role::Leader,
         (false, true) => Role::Follower,
@@ -275,12 +275,12 @@ mod tests {
         }
     }
 
-    fn told_by_leader(status: raft::Status) -> ClusterStatus {
-        let conditions = Conditions::of_leader(&status);
-        of_raft(status, &conditions)
+    fn leader_report(status: raft::Status) -> ClusterStatus {
+        let conditions = Conditions::from_leader_status(&status);
+        cluster_status(status, &conditions)
     }
 
-    fn seen_by_leader(members: Vec<raft::MemberStatus>) -> raft::Status {
+    fn leader_status(members: Vec<raft::MemberStatus>) -> raft::Status {
         raft::Status {
             cluster_id: Some([0xab; 16]),
             node: members[0].peer.clone(),
@@ -313,7 +313,7 @@ mod tests {
         for (members, tolerance, healthy) in table {
             let members: Vec<_> =
                 (1..).zip(members).map(|(id, (voter, contact))| member(id, voter, Some(0), contact)).collect();
-            let status = told_by_leader(seen_by_leader(members.clone()));
+            let status = leader_report(leader_status(members.clone()));
             assert_eq!((status.failure_tolerance, status.healthy), (tolerance, Some(healthy)), "{members:?}");
         }
     }
@@ -321,20 +321,20 @@ mod tests {
     #[test]
     fn while_the_members_change_each_set_of_voters_counts() {
         let members: Vec<_> = (1..=3).map(|id| member(id, true, Some(0), 0)).collect();
-        let mut status = seen_by_leader(members);
+        let mut status = leader_status(members);
         status.voter_sets = vec![BTreeSet::from([1, 2]), BTreeSet::from([1, 2, 3])];
         status.is_membership_stable = false;
-        let changing = told_by_leader(status.clone());
+        let changing = leader_report(status.clone());
         assert_eq!((changing.failure_tolerance, changing.healthy), (0, Some(false)));
         status.voter_sets.remove(0);
-        let uncommitted = told_by_leader(status.clone());
+        let uncommitted = leader_report(status.clone());
         assert_eq!((uncommitted.failure_tolerance, uncommitted.healthy), (1, Some(false)));
         status.is_membership_stable = true;
-        assert_eq!(told_by_leader(status).healthy, Some(true));
+        assert_eq!(leader_report(status).healthy, Some(true));
     }
 
     fn follower() -> raft::Status {
-        let status = seen_by_leader((1..=3).map(|id| member(id, true, None, 0)).collect());
+        let status = leader_status((1..=3).map(|id| member(id, true, None, 0)).collect());
         let contact = raft::Contact { is_leader: false, since_heard: Some(Duration::from_millis(7)), ..status.contact };
         let members = status.members.iter().map(|member| raft::MemberStatus { last_contact: None, ..member.clone() });
         raft::Status {
@@ -366,12 +366,12 @@ mod tests {
 
     #[test]
     fn a_follower_repeats_the_report_of_the_leader() {
-        let told = |second: ServerReport, third: ServerReport| {
+        let reported = |second: ServerReport, third: ServerReport| {
             let servers = vec![server(1, 0, 5_000, true), second, third];
             let report = Report { term: 3, servers, notes: Vec::new() };
-            of_raft(follower(), &Conditions::reported(&report))
+            cluster_status(follower(), &Conditions::from_report(&report))
         };
-        let whole = told(server(2, 40, 4_999, true), server(3, 40, 5_000, true));
+        let whole = reported(server(2, 40, 4_999, true), server(3, 40, 5_000, true));
         assert_eq!((whole.healthy, whole.failure_tolerance), (Some(true), 1));
         assert_eq!((whole.members[1].lag, whole.members[1].last_contact_ms), (Some(1), Some(40)));
         let table = [
@@ -380,7 +380,7 @@ mod tests {
             (server(3, 40, 5_000, false), MemberState::Unhealthy, "unhealthy: see `konsulctl doctor`"),
         ];
         for (third, state, problem) in table {
-            let status = told(server(2, 40, 5_000, true), third);
+            let status = reported(server(2, 40, 5_000, true), third);
             assert_eq!((status.healthy, status.failure_tolerance), (Some(false), 0), "{problem}");
             assert_eq!((status.members[2].state, status.members[2].problem.as_deref()), (Some(state), Some(problem)));
         }
@@ -391,7 +391,7 @@ mod tests {
         let mut status = follower();
         (status.leader, status.contact.known_leader) = (None, false);
         let others = BTreeMap::from([(1, Err("connection refused".to_owned())), (3, Ok(()))]);
-        let status = of_raft(status, &Conditions::reached(2, others));
+        let status = cluster_status(status, &Conditions::from_probes(2, others));
         assert_eq!((status.healthy, status.failure_tolerance), (None, 0));
         assert_eq!(status.node.last_contact_ms, Some(7));
         assert_eq!(status.cluster_id, "abababab-abab-abab-abab-abababababab");
@@ -401,10 +401,10 @@ mod tests {
     }
 
     #[test]
-    fn a_fenced_voter_is_not_counted_on() {
-        let mut status = seen_by_leader((1..=3).map(|id| member(id, true, Some(0), 0)).collect());
+    fn a_fenced_voter_adds_no_failure_tolerance() {
+        let mut status = leader_status((1..=3).map(|id| member(id, true, Some(0), 0)).collect());
         status.members[2].fenced = true;
-        let status = told_by_leader(status);
+        let status = leader_report(status);
         assert_eq!((status.healthy, status.failure_tolerance), (Some(false), 0));
         assert_eq!(status.members[2].state, Some(MemberState::Unhealthy));
     }

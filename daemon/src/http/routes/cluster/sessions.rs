@@ -2,7 +2,7 @@
 
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::route::{Handler, Method, PRETTY, Param, Reads, Route, RouteBuilder};
+use crate::http::route::{Handler, Method, PRETTY, Param, ReadParams, Route, RouteBuilder};
 use crate::http::routes::session::id;
 use konsul_api::session::{HeldLock, SessionPage, SessionStatus};
 use konsul_api::time::millis;
@@ -15,7 +15,7 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
     "/v1/cluster/sessions",
     "List sessions, when they expire, and the keys that they hold",
 )
-.reads(Reads::Consistency)
+.reads(ReadParams::Consistency)
 .params(&[ID, AFTER, NODE, PRETTY])
 .handler(Handler::Member(|context, request, _| Box::pin(list(context, request))))];
 
@@ -35,13 +35,13 @@ const LOCKS_OF_PAGE_MAX: usize = 5_000;
 async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let view = context.requested_view(request.options).await?;
     let session = |name: &str| {
-        let given = request.query.given(name).map(id::parse);
+        let given = request.query.non_empty(name).map(id::parse);
         given.transpose().map_err(|_| ApiError::bad_request(format!("{name} is not a UUID")))
     };
-    let (id, after, node) = (session("id")?, session("after")?, request.query.given("node"));
+    let (id, after, node) = (session("id")?, session("after")?, request.query.non_empty("node"));
     let node = node.map(String::from_utf8_lossy);
     let mut page = match id {
-        Some(id) => SessionPage { sessions: one(&view, id)?, ..SessionPage::default() },
+        Some(id) => SessionPage { sessions: find_session(&view, id)?, ..SessionPage::default() },
         None => page(&view, after, node.as_deref())?,
     };
     drop(view);
@@ -49,7 +49,7 @@ async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let locks = page.sessions.iter_mut().flat_map(|session| &mut session.locks);
     locks.filter(|lock| !guard.shows_key(lock.key.as_bytes())).for_each(|lock| HIDDEN.clone_into(&mut lock.key));
     // Without a leader, no session expires and none is renewed.
-    if context.contact().known_leader {
+    if context.leader_contact().known_leader {
         let ids: Vec<[u8; 16]> =
             page.sessions.iter().filter_map(|session| id::parse(session.id.as_bytes()).ok()).collect();
         let now_ms = context.host.clock.wall().as_millis();
@@ -60,10 +60,10 @@ async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
             session.expires_at = session.expires_in_ms.map(|left_ms| rfc3339(now_ms.saturating_add(left_ms)));
         }
     }
-    Ok(request.serialized(&page))
+    Ok(request.respond_json(&page))
 }
 
-fn one(view: &View, id: [u8; 16]) -> Result<Vec<SessionStatus>, StateError> {
+fn find_session(view: &View, id: [u8; 16]) -> Result<Vec<SessionStatus>, StateError> {
     view.session(id)?.iter().map(|row| status(view, &row.value)).collect()
 }
 

@@ -3,7 +3,7 @@
 
 use crate::cluster::audit::event;
 use crate::cluster::clock_skew;
-use crate::cluster::restart_permit::{self, TurnError};
+use crate::cluster::restart_permit::{self, RestartLockError};
 use crate::http::audited::Attempt;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -38,7 +38,7 @@ async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         tokio::join!(raft::upgrade_state(consensus), clock_skew::measure(consensus, context.host.clock));
     let state = state?;
     let (now, newest) = (state.cluster_version, state.newest());
-    Ok(request.serialized(&UpgradeStatus {
+    Ok(request.respond_json(&UpgradeStatus {
         cluster_version: now,
         newest,
         brings: (now + 1..=newest).filter_map(version_features).map(str::to_owned).collect(),
@@ -69,9 +69,9 @@ async fn finalize(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let mut attempt = Attempt::begin(context, request, event::CLUSTER_UPGRADE, "cluster version".to_owned());
     let finalized = raft::finalize_upgrade(&context.cluster.consensus).await;
     match &finalized {
-        Ok((before, now)) if before == now => attempt.forget(),
+        Ok((before, now)) if before == now => attempt.discard(),
         Ok((before, now)) => {
-            attempt.was(format!("cluster version {before} to {now}"));
+            attempt.set_description(format!("cluster version {before} to {now}"));
             attempt.end(&finalized);
         }
         Err(_) => attempt.end(&finalized),
@@ -81,23 +81,23 @@ async fn finalize(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         UpgradeError::Propose(error) => ApiError::from(error),
         UpgradeError::Blocked { .. } => ApiError::conflict(error.to_string()),
     })?;
-    Ok(request.serialized(&FinalizeResponse { from, to }))
+    Ok(request.respond_json(&FinalizeResponse { from, to }))
 }
 
 /// Reserves the restart for this node, so that no other node restarts at the same time.
 async fn take_restart_lock(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let now_ms = context.host.clock.wall().as_millis();
-    let turn = restart_permit::take(&context.cluster.consensus, now_ms).await?;
-    Ok(request.serialized(&RestartPermit { node: turn.name, until: rfc3339(turn.until_ms) }))
+    let turn = restart_permit::acquire(&context.cluster.consensus, now_ms).await?;
+    Ok(request.respond_json(&RestartPermit { node: turn.name, until: rfc3339(turn.until_ms) }))
 }
 
-impl From<TurnError> for ApiError {
-    fn from(error: TurnError) -> ApiError {
+impl From<RestartLockError> for ApiError {
+    fn from(error: RestartLockError) -> ApiError {
         match error {
-            TurnError::State(source) => source.into(),
-            TurnError::Read(source) => source.into(),
-            TurnError::Propose(source) => source.into(),
-            TurnError::Held { .. } | TurnError::Busy => ApiError::conflict(error.to_string()),
+            RestartLockError::State(source) => source.into(),
+            RestartLockError::Read(source) => source.into(),
+            RestartLockError::Propose(source) => source.into(),
+            RestartLockError::Held { .. } | RestartLockError::Busy => ApiError::conflict(error.to_string()),
         }
     }
 }

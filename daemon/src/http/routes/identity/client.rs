@@ -1,11 +1,11 @@
 //! Clients: programs that get signed tokens from a tenant.
 
-use super::{audited, body, failed, name};
+use super::{api_error, audited, body, name};
 use crate::http::context::{ApiRequest, Context};
+use crate::http::permissions;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::protocol::upload::Upload;
-use crate::http::rights;
 use crate::issuer::{Client, ClientChange};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -15,7 +15,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 
 const SECRET_BYTES: usize = 32;
 
-fn shown(id: &str, client: &Client) -> Shown {
+fn to_api(id: &str, client: &Client) -> Shown {
     Shown {
         id: id.to_owned(),
         audiences: client.audiences.clone(),
@@ -28,7 +28,7 @@ fn shown(id: &str, client: &Client) -> Shown {
 }
 
 /// Returns the tenant and the client in the path.
-fn names<'a>(request: &'a ApiRequest<'_>) -> Result<(&'a str, &'a str), ApiError> {
+fn names_in_path<'a>(request: &'a ApiRequest<'_>) -> Result<(&'a str, &'a str), ApiError> {
     let names = name(request)?.split_once('/').filter(|(tenant, id)| !tenant.is_empty() && !id.is_empty());
     names.ok_or_else(|| {
         ApiError::bad_request("the path has to end with the names of a tenant and a client, as in acme/web")
@@ -43,20 +43,20 @@ fn new_secret() -> Result<String, ApiError> {
 }
 
 /// Describes the client in the path. `secret`: its new secret, which no other response contains.
-pub(super) async fn answer(context: &Context, request: &ApiRequest<'_>, secret: Option<String>) -> ApiResult {
-    let (tenant, id) = names(request)?;
-    let client = context.cluster.issuer.records().client(tenant, id).await.map_err(failed)?;
-    let mut response = request.serialized(&Shown { secret, ..shown(id, &client) });
+pub(super) async fn respond(context: &Context, request: &ApiRequest<'_>, secret: Option<String>) -> ApiResult {
+    let (tenant, id) = names_in_path(request)?;
+    let client = context.cluster.issuer.records().client(tenant, id).await.map_err(api_error)?;
+    let mut response = request.respond_json(&Shown { secret, ..to_api(id, &client) });
     headers::no_store(response.headers_mut());
     Ok(response)
 }
 
 pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let clients = context.cluster.issuer.records().clients(name(request)?).await.map_err(failed)?;
-    Ok(request.serialized(&clients.iter().map(|(id, client)| shown(id, client)).collect::<Vec<_>>()))
+    let clients = context.cluster.issuer.records().clients(name(request)?).await.map_err(api_error)?;
+    Ok(request.respond_json(&clients.iter().map(|(id, client)| to_api(id, client)).collect::<Vec<_>>()))
 }
 
-fn wanted(ClientRequest { audiences, scopes, enabled }: ClientRequest) -> ClientChange {
+fn to_change(ClientRequest { audiences, scopes, enabled }: ClientRequest) -> ClientChange {
     ClientChange { audiences, scopes, is_enabled: enabled }
 }
 
@@ -70,39 +70,39 @@ fn describe(change: &ClientChange) -> String {
 }
 
 pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
-    let change = wanted(body(upload).await?);
-    let ((tenant, id), secret) = (names(request)?, new_secret()?);
+    let change = to_change(body(upload).await?);
+    let ((tenant, id), secret) = (names_in_path(request)?, new_secret()?);
     let what = format!("client {tenant}/{id} created {}", describe(&change));
-    let created = context.cluster.issuer.create_client(tenant, id, &change, rights::hash(secret.as_bytes()));
+    let created = context.cluster.issuer.create_client(tenant, id, &change, permissions::hash(secret.as_bytes()));
     audited(context, request, what, created).await?;
-    answer(context, request, Some(secret)).await
+    respond(context, request, Some(secret)).await
 }
 
 pub(super) async fn change(context: &Context, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
-    let change = wanted(body(upload).await?);
-    let (tenant, id) = names(request)?;
+    let change = to_change(body(upload).await?);
+    let (tenant, id) = names_in_path(request)?;
     let what = format!("client {tenant}/{id} changed {}", describe(&change));
     audited(context, request, what, context.cluster.issuer.set_client(tenant, id, &change)).await?;
-    answer(context, request, None).await
+    respond(context, request, None).await
 }
 
 pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let (tenant, id) = names(request)?;
+    let (tenant, id) = names_in_path(request)?;
     let deleted = context.cluster.issuer.delete_client(tenant, id);
     audited(context, request, format!("client {tenant}/{id} deleted"), deleted).await?;
-    Ok(request.serialized(&DeleteResponse { deleted: id.to_owned() }))
+    Ok(request.respond_json(&DeleteResponse { deleted: id.to_owned() }))
 }
 
 pub(super) async fn add_secret(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let ((tenant, id), secret) = (names(request)?, new_secret()?);
-    let added = context.cluster.issuer.add_secret(tenant, id, rights::hash(secret.as_bytes()));
+    let ((tenant, id), secret) = (names_in_path(request)?, new_secret()?);
+    let added = context.cluster.issuer.add_secret(tenant, id, permissions::hash(secret.as_bytes()));
     audited(context, request, format!("client {tenant}/{id}: new secret"), added).await?;
-    answer(context, request, Some(secret)).await
+    respond(context, request, Some(secret)).await
 }
 
 pub(super) async fn drop_secrets(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let (tenant, id) = names(request)?;
+    let (tenant, id) = names_in_path(request)?;
     let dropped = context.cluster.issuer.drop_old_secrets(tenant, id);
     audited(context, request, format!("client {tenant}/{id}: old secret deleted"), dropped).await?;
-    answer(context, request, None).await
+    respond(context, request, None).await
 }

@@ -5,7 +5,7 @@ mod client;
 mod tenant;
 
 use crate::cluster::audit::event;
-use crate::go_format::object::{self, Members, Object};
+use crate::go_format::object::{self, FieldList, Object};
 use crate::http::audited::Attempt;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::ApiError;
@@ -43,7 +43,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::Member(|context, request, _| Box::pin(client::list(context, request)))),
     read("/v1/identity/client/{client}", "Read a client, without its secrets")
         .params(&[CLIENT, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(client::answer(context, request, None)))),
+        .handler(Handler::Member(|context, request, _| Box::pin(client::respond(context, request, None)))),
     write(Method::Post, "/v1/identity/client/{client}", "Create a client; only this response contains its secret")
         .params(&[CLIENT, PRETTY])
         .body(RequestBody::json::<ClientRequest>())
@@ -74,22 +74,22 @@ const fn write(method: Method, template: &'static str, summary: &'static str) ->
     RouteBuilder::write(method, template, summary).acl(Acl::Write(Resource::Acl)).with_json_errors()
 }
 
-const BODY: Limit = Limit { bytes_max: 64 << 10, advice: "See /v1/openapi.json for what it may contain." };
+const BODY_LIMIT: Limit = Limit { bytes_max: 64 << 10, advice: "See /v1/openapi.json for what it may contain." };
 
 impl Object<'_> for TenantRequest {
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member(
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field(
             "issuer",
             &mut self.issuer,
             "https://HOST/t/NAME, or https://HOST for a host of its own. It does not change.",
         );
-        list.member("token_ttl", &mut self.token_ttl, "The lifetime of its tokens, 1m to 24h. Default: 15m.");
+        list.field("token_ttl", &mut self.token_ttl, "The lifetime of its tokens, 1m to 24h. Default: 15m.");
     }
 }
 
 impl Object<'_> for RotationRequest {
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member(
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field(
             "compromised",
             &mut self.compromised,
             "The keys were stolen: tokens that they signed become invalid.",
@@ -98,30 +98,30 @@ impl Object<'_> for RotationRequest {
 }
 
 impl Object<'_> for ClientRequest {
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member(
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field(
             "audiences",
             &mut self.audiences,
             "The applications that accept its tokens. The first one is the default.",
         );
-        list.member("scopes", &mut self.scopes, "The scopes that the client may request. Default for a request: all.");
-        list.member("enabled", &mut self.enabled, "Whether the client gets tokens.");
+        list.field("scopes", &mut self.scopes, "The scopes that the client may request. Default for a request: all.");
+        list.field("enabled", &mut self.enabled, "Whether the client gets tokens.");
     }
 }
 
 async fn body<T: for<'j> Object<'j>>(body: Upload) -> Result<T, ApiError> {
-    let text = upload::read(body, BODY).await?;
-    object::read_own(&text).map_err(|why| ApiError::bad_request(format!("the body cannot be read: {why}")))
+    let text = upload::read(body, BODY_LIMIT).await?;
+    object::read_native(&text).map_err(|why| ApiError::bad_request(format!("the body cannot be read: {why}")))
 }
 
 fn name<'a>(request: &'a ApiRequest<'_>) -> Result<&'a str, ApiError> {
-    std::str::from_utf8(request.rest).map_err(|_| ApiError::bad_request("a name consists of letters and digits"))
+    std::str::from_utf8(request.path_suffix).map_err(|_| ApiError::bad_request("a name consists of letters and digits"))
 }
 
-fn failed(error: IssuerError) -> ApiError {
+fn api_error(error: IssuerError) -> ApiError {
     match error {
         IssuerError::Invalid(text) => ApiError::bad_request(text),
-        IssuerError::Absent(text) => ApiError::absent(text),
+        IssuerError::Absent(text) => ApiError::not_found(text),
         IssuerError::Read(error) => error.into(),
         IssuerError::Propose(error) => error.into(),
         error => ApiError::conflict(chain(&error)),
@@ -136,7 +136,7 @@ async fn audited<T>(
     change: impl Future<Output = Result<T, IssuerError>>,
 ) -> Result<T, ApiError> {
     let attempt = Attempt::begin(context, request, event::IDENTITY_CHANGE, what);
-    let changed = change.await.map_err(failed);
+    let changed = change.await.map_err(api_error);
     attempt.end(&changed);
     changed
 }

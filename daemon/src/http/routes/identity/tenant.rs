@@ -1,6 +1,6 @@
 //! Creates, changes and deletes tenants.
 
-use super::{audited, body, failed, name};
+use super::{api_error, audited, body, name};
 use crate::cluster::identity::JoinSetupError;
 use crate::go_format::duration;
 use crate::http::context::{ApiRequest, Context};
@@ -13,7 +13,7 @@ use konsul_api::identity::{DeleteResponse, KeyStage, RotationRequest, Tenant as 
 use konsul_api::time::rfc3339;
 use std::time::Duration;
 
-fn shown(tenant: &Tenant, keys: &KeySet) -> Shown {
+fn to_api(tenant: &Tenant, keys: &KeySet) -> Shown {
     let key = |key: &Key| TenantKey {
         id: key.id(),
         stage: match key.stage {
@@ -26,23 +26,23 @@ fn shown(tenant: &Tenant, keys: &KeySet) -> Shown {
     Shown {
         name: tenant.name.clone(),
         issuer: tenant.issuer.clone(),
-        token_ttl: duration::text(tenant.life),
+        token_ttl: duration::text(tenant.lifetime),
         created_at: rfc3339(tenant.created_ms),
         keys: keys.keys().iter().map(key).collect(),
     }
 }
 
 pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let (tenant, keys) = context.cluster.issuer.records().tenant(name(request)?).await.map_err(failed)?;
-    Ok(request.serialized(&shown(&tenant, &keys)))
+    let (tenant, keys) = context.cluster.issuer.records().tenant(name(request)?).await.map_err(api_error)?;
+    Ok(request.respond_json(&to_api(&tenant, &keys)))
 }
 
 pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let all = context.cluster.issuer.records().all_tenants().await.map_err(failed)?;
-    Ok(request.serialized(&all.iter().map(|(tenant, keys)| shown(tenant, keys)).collect::<Vec<_>>()))
+    let all = context.cluster.issuer.records().all_tenants().await.map_err(api_error)?;
+    Ok(request.respond_json(&all.iter().map(|(tenant, keys)| to_api(tenant, keys)).collect::<Vec<_>>()))
 }
 
-fn life(text: Option<&str>) -> Result<Option<Duration>, ApiError> {
+fn parse_lifetime(text: Option<&str>) -> Result<Option<Duration>, ApiError> {
     let Some(text) = text else { return Ok(None) };
     let nanos = duration::parse(text).ok().and_then(|nanos| u64::try_from(nanos).ok());
     let life = nanos.map(Duration::from_nanos);
@@ -50,11 +50,11 @@ fn life(text: Option<&str>) -> Result<Option<Duration>, ApiError> {
 }
 
 /// Returns the host names at which clients reach the API of the cluster's nodes.
-fn own_hosts(context: &Context) -> Vec<String> {
+fn api_host_names(context: &Context) -> Vec<String> {
     let members = context.cluster.consensus.status().members;
     let host = |url: &str| url.parse::<Uri>().ok().and_then(|uri| uri.host().map(str::to_owned));
     let named = members.iter().flat_map(|member| [Some(member.peer.info.name.clone()), host(&member.peer.info.http)]);
-    named.flatten().chain(context.host.limits.now().allowed_hosts.iter().cloned()).collect()
+    named.flatten().chain(context.host.limits.current().allowed_hosts.iter().cloned()).collect()
 }
 
 pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
@@ -65,15 +65,15 @@ pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, upload: 
             "`issuer` is missing: the address of the tenant, as in https://id.example.net/t/{name}"
         ))
     })?;
-    let life = life(token_ttl.as_deref())?;
+    let lifetime = parse_lifetime(token_ttl.as_deref())?;
     // A single node that was started for a trial gets its certificate authority now.
     if let Some(setup) = &context.cluster.certificates.join_setup {
-        setup.found().await.map_err(|error| match error {
+        setup.ensure_ca().await.map_err(|error| match error {
             JoinSetupError::Stopping => ApiError::stopping(),
             error => ApiError::conflict(chain(&error)),
         })?;
     }
-    let new = NewTenant { name, issuer: &issuer, life, own_hosts: &own_hosts(context) };
+    let new = NewTenant { name, issuer: &issuer, lifetime, own_hosts: &api_host_names(context) };
     let created = context.cluster.issuer.create_tenant(&new);
     audited(context, request, format!("tenant {name} created with issuer {issuer}"), created).await?;
     read(context, request).await
@@ -82,7 +82,7 @@ pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, upload: 
 pub(super) async fn change(context: &Context, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
     let TenantRequest { issuer, token_ttl } = body(upload).await?;
     let name = name(request)?;
-    let (before, _) = context.cluster.issuer.records().tenant(name).await.map_err(failed)?;
+    let (before, _) = context.cluster.issuer.records().tenant(name).await.map_err(api_error)?;
     if issuer.is_some_and(|issuer| issuer.trim_end_matches('/') != before.issuer) {
         let text = format!(
             "the issuer of {name:?} stays {}, because verifiers trust this address; create another tenant",
@@ -90,9 +90,9 @@ pub(super) async fn change(context: &Context, request: &ApiRequest<'_>, upload: 
         );
         return Err(ApiError::conflict(text));
     }
-    if let Some(life) = life(token_ttl.as_deref())? {
+    if let Some(life) = parse_lifetime(token_ttl.as_deref())? {
         let what = format!("tenant {name}: tokens are valid for {}", duration::text(life));
-        audited(context, request, what, context.cluster.issuer.set_life(name, life)).await?;
+        audited(context, request, what, context.cluster.issuer.set_lifetime(name, life)).await?;
     }
     read(context, request).await
 }
@@ -100,13 +100,13 @@ pub(super) async fn change(context: &Context, request: &ApiRequest<'_>, upload: 
 pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let name = name(request)?;
     audited(context, request, format!("tenant {name} deleted"), context.cluster.issuer.delete_tenant(name)).await?;
-    Ok(request.serialized(&DeleteResponse { deleted: name.to_owned() }))
+    Ok(request.respond_json(&DeleteResponse { deleted: name.to_owned() }))
 }
 
 pub(super) async fn rotate(context: &Context, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
     let RotationRequest { compromised } = body(upload).await?;
     let name = name(request)?;
-    drop(context.cluster.issuer.records().tenant(name).await.map_err(failed)?);
+    drop(context.cluster.issuer.records().tenant(name).await.map_err(api_error)?);
     let (how, what) = match compromised {
         true => (Rotation::Compromised, "all signing keys replaced"),
         false => (Rotation::Regular, "signing keys rotated"),

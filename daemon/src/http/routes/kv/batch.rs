@@ -1,7 +1,7 @@
 //! `/v1/batch`: many key/value writes in one log entry.
 
 use crate::acl::Guard;
-use crate::go_format::object::{self, Members, Object, Wrong};
+use crate::go_format::object::{self, FieldList, JsonError, Object};
 use crate::http::audited;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult, status};
@@ -19,7 +19,7 @@ pub(crate) const ROUTES: &[Route] = &[route(Method::Put), route(Method::Post)];
 
 const fn route(method: Method) -> Route {
     RouteBuilder::write(method, "/v1/batch", "Write many keys in one log entry")
-        .acl(Acl::Operations)
+        .acl(Acl::PerOperation)
         .params(&[UNDOABLE])
         .body(RequestBody::json::<Batch<'static>>())
         .with_json_errors()
@@ -51,22 +51,22 @@ struct Write<'b> {
 }
 
 impl<'b> Object<'b> for Batch<'b> {
-    fn members(&mut self, list: &mut Members<'b>) {
-        list.member("atomic", &mut self.atomic, "One write that does not apply undoes the others.");
-        list.member("ops", &mut self.ops, "The writes, in the order in which they are applied.");
+    fn fields(&mut self, list: &mut FieldList<'b>) {
+        list.field("atomic", &mut self.atomic, "One write that does not apply undoes the others.");
+        list.field("ops", &mut self.ops, "The writes, in the order in which they are applied.");
         list.require(&["ops"]);
     }
 }
 
 impl<'b> Object<'b> for Write<'b> {
-    fn members(&mut self, list: &mut Members<'b>) {
+    fn fields(&mut self, list: &mut FieldList<'b>) {
         let ops = ["set", "cas", "delete", "delete-cas", "delete-tree"];
         list.one_of("op", &mut self.op, &ops, "What the write does.");
-        list.member("key", &mut self.key, "The key; every write but `delete-tree` has one.");
-        list.member("prefix", &mut self.prefix, "For `delete-tree`: deletes every key that starts with it.");
-        list.member("value", &mut self.value, "The value, for `set` and `cas`.");
-        list.member("flags", &mut self.flags, "A number that is stored with the value.");
-        list.member("index", &mut self.index, "The ModifyIndex that `cas` and `delete-cas` compare with.");
+        list.field("key", &mut self.key, "The key; every write but `delete-tree` has one.");
+        list.field("prefix", &mut self.prefix, "For `delete-tree`: deletes every key that starts with it.");
+        list.field("value", &mut self.value, "The value, for `set` and `cas`.");
+        list.field("flags", &mut self.flags, "A number that is stored with the value.");
+        list.field("index", &mut self.index, "The ModifyIndex that `cas` and `delete-cas` compare with.");
         list.require(&["op"]);
     }
 }
@@ -89,33 +89,36 @@ impl Write<'_> {
 }
 
 async fn write(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let limits = context.host.limits.hold();
+    let limits = context.host.limits.current_owned();
     let limit = Limit { bytes_max: limits.batch_bytes_max, advice: "Raise `http.batch_bytes_max` to accept it." };
     let text = upload::read(body, limit).await?;
     let bad = |why: String| ApiError::bad_request(format!("batch: {why}"));
-    let Batch { atomic, ops } = object::read(&text).map_err(|wrong: Wrong| bad(wrong.in_words()))?;
+    let Batch { atomic, ops } = object::read(&text).map_err(|wrong: JsonError| bad(wrong.plain_message()))?;
     let ops = ops.ok_or_else(|| bad("`ops` is missing".to_owned()))?;
-    let batch = KvBatch { atomic, ops: checked(&ops, limits.batch_ops_max, limits.value_bytes_max)? };
+    let batch = KvBatch { atomic, ops: validate_writes(&ops, limits.batch_ops_max, limits.value_bytes_max)? };
     if batch.ops.iter().any(|op| matches!(op, KvWrite::DeleteTree { .. })) {
         command_cost::check(context, &Command::Batch(batch.clone())).await?;
     }
     let is_undoable = api_request.query.has("undoable");
-    let changes =
-        context.changes(api_request).keeping(if is_undoable { KeepHistory::Required } else { KeepHistory::Usual });
+    let changes = context.client_proposer(api_request).with_history(if is_undoable {
+        KeepHistory::Required
+    } else {
+        KeepHistory::Usual
+    });
     if is_undoable {
         check_undoable(context, api_request, &batch).await?;
     }
-    let may_all = |guard: &Guard, _: &View| batch.ops.iter().try_for_each(|op| kv::may(guard, op));
+    let may_all = |guard: &Guard, _: &View| batch.ops.iter().try_for_each(|op| kv::authorize(guard, op));
     let proposed = changes.propose(&batch, may_all);
     let trees = audited::deleted_trees(&batch.ops);
     let committed =
-        audited::deleting(context, api_request, &trees, proposed, |committed| committed.outcome.applied).await;
+        audited::audit_deletion(context, api_request, &trees, proposed, |committed| committed.outcome.applied).await;
     let committed = committed.map_err(ApiError::conflict_if_refused)?;
     let KvBatchOutcome { applied, results } = committed.outcome;
     let undone = atomic && results.contains(&false);
-    let mut response = api_request.serialized(&BatchResponse { applied, index: committed.index.get(), results });
+    let mut response = api_request.respond_json(&BatchResponse { applied, index: committed.index.get(), results });
     if undone {
-        *response.status_mut() = status::UNDONE;
+        *response.status_mut() = status::ROLLED_BACK;
     }
     Ok(response)
 }
@@ -127,7 +130,7 @@ async fn check_undoable(context: &Context, request: &ApiRequest<'_>, batch: &KvB
     let permit = consensus.permit(Consistency::Leader).await?;
     // First, because the reason of a refusal depends on the values.
     let guard = context.fresh_guard(request).await?;
-    batch.ops.iter().try_for_each(|write| kv::may(&guard, write))?;
+    batch.ops.iter().try_for_each(|write| kv::authorize(&guard, write))?;
     let mut deleted = Vec::new();
     for write in &batch.ops {
         match *write {
@@ -146,14 +149,18 @@ async fn check_undoable(context: &Context, request: &ApiRequest<'_>, batch: &KvB
 }
 
 /// Returns the writes, if there are not too many, and each is valid.
-fn checked<'b>(ops: &'b [Write<'_>], ops_max: usize, value_bytes_max: u64) -> Result<Vec<KvWrite<'b>>, ApiError> {
+fn validate_writes<'b>(
+    ops: &'b [Write<'_>],
+    ops_max: usize,
+    value_bytes_max: u64,
+) -> Result<Vec<KvWrite<'b>>, ApiError> {
     if ops.len() > ops_max {
         return Err(ApiError::too_large(format!("batch: {} operations, at most {ops_max} are accepted", ops.len())));
     }
     let mut writes = Vec::with_capacity(ops.len());
     for (n, op) in ops.iter().enumerate() {
         let bad = |why: &str| ApiError::bad_request(format!("batch: operation {n}: {why}"));
-        let write = op.command().ok_or_else(|| bad(FORMS))?;
+        let write = op.command().ok_or_else(|| bad(OP_USAGE))?;
         let key = op.key.as_deref().or(op.prefix.as_deref()).unwrap_or_default();
         if key.is_empty() && op.prefix.is_none() {
             return Err(bad("Missing key name"));
@@ -172,7 +179,7 @@ fn checked<'b>(ops: &'b [Write<'_>], ops_max: usize, value_bytes_max: u64) -> Re
 }
 
 /// Explains which fields a write has.
-const FORMS: &str = "`set` has a key, a value and flags, `cas` also an index; `delete` has a key, `delete-cas` also an index; \
+const OP_USAGE: &str = "`set` has a key, a value and flags, `cas` also an index; `delete` has a key, `delete-cas` also an index; \
                      `delete-tree` has a prefix";
 
 #[cfg(test)]
@@ -183,7 +190,7 @@ mod tests {
     fn a_batch_is_checked_before_it_is_proposed() {
         let error = |text: &str| {
             let ops: Vec<Write<'_>> = object::read(text.as_bytes()).unwrap();
-            checked(&ops, 2, 3).map_or_else(|error| error.to_string(), |writes| format!("{writes:?}"))
+            validate_writes(&ops, 2, 3).map_or_else(|error| error.to_string(), |writes| format!("{writes:?}"))
         };
         let writes = error(r#"[{"op":"set","key":"a","value":"b25l"},{"op":"delete-tree","prefix":""}]"#);
         assert!(writes.starts_with("[Set {") && writes.contains("DeleteTree"), "{writes}");

@@ -10,17 +10,17 @@ use std::ops::ControlFlow;
 use uuid::Uuid;
 
 /// The time between the first and the last change of a group.
-const TOGETHER_MS: u64 = 60_000;
+const GROUP_WINDOW_MS: u64 = 60_000;
 /// The number of keys that a group names.
-const NAMED_MAX: usize = 6;
+const LISTED_KEYS_MAX: usize = 6;
 /// Number of groups of changes in the overview.
-const NEWEST: usize = 5;
+const OVERVIEW_GROUPS: usize = 5;
 /// Number of changes among which those are searched that the client may read. An import may have made as many.
-const SEARCHED_MAX: usize = 10_000;
+const SCANNED_CHANGES_MAX: usize = 10_000;
 
 /// The newest groups of changes.
 pub(crate) struct Groups<'v> {
-    found: Vec<Group<'v>>,
+    items: Vec<Group<'v>>,
     max: usize,
 }
 
@@ -32,29 +32,29 @@ struct Group<'v> {
 
 impl<'v> Groups<'v> {
     pub(crate) fn new(max: usize) -> Groups<'v> {
-        Groups { found: Vec::new(), max }
+        Groups { items: Vec::new(), max }
     }
 
     /// Adds a change that is older than all others. Breaks if it would begin another group than the wanted ones.
     pub(crate) fn add(&mut self, change: konsul_state::KeyChange<'v>) -> ControlFlow<()> {
-        let is_full = self.found.len() == self.max;
-        match self.found.last_mut().filter(|last| last.contains(&change)) {
+        let is_full = self.items.len() == self.max;
+        match self.items.last_mut().filter(|last| last.contains(&change)) {
             Some(last) => {
                 last.keys.insert(change.key);
                 last.oldest = change;
             }
             None if is_full => return ControlFlow::Break(()),
-            None => self.found.push(Group { newest: change, oldest: change, keys: BTreeSet::from([change.key]) }),
+            None => self.items.push(Group { newest: change, oldest: change, keys: BTreeSet::from([change.key]) }),
         }
         ControlFlow::Continue(())
     }
 
     /// Returns the newest change of each group, without old values.
-    pub(crate) fn described(&self, view: &View) -> Result<Vec<KeyChange>, StateError> {
+    pub(crate) fn to_api(&self, view: &View) -> Result<Vec<KeyChange>, StateError> {
         let one = |group: &Group<'v>| {
-            Ok(KeyChange { old: None, group: Some(group.about()), ..described(view, &group.newest, 0)? })
+            Ok(KeyChange { old: None, group: Some(group.summary()), ..to_api(view, &group.newest, 0)? })
         };
-        self.found.iter().map(one).collect()
+        self.items.iter().map(one).collect()
     }
 }
 
@@ -68,18 +68,18 @@ impl Group<'_> {
         {
             return false;
         }
-        let is_soon = own.time_ms.zip(other.time_ms).is_some_and(|(own, other)| own.abs_diff(other) < TOGETHER_MS);
+        let is_soon = own.time_ms.zip(other.time_ms).is_some_and(|(own, other)| own.abs_diff(other) < GROUP_WINDOW_MS);
         (is_deletion(change.kind) && own.index == other.index)
-            || (is_soon && top_folder(self.newest.key) == top_folder(change.key))
+            || (is_soon && top_prefix(self.newest.key) == top_prefix(change.key))
     }
 
-    fn about(&self) -> ChangeGroup {
+    fn summary(&self) -> ChangeGroup {
         let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
         let key = self.oldest.key;
         ChangeGroup {
             keys: u64::try_from(self.keys.len()).expect("usize is at most 64 bits"),
-            names: self.keys.iter().take(NAMED_MAX).map(|key| text(key)).collect(),
-            folder: text(self.folder()),
+            names: self.keys.iter().take(LISTED_KEYS_MAX).map(|key| text(key)).collect(),
+            folder: text(self.common_prefix()),
             oldest: ChangeCursor {
                 index: self.oldest.written.index.get(),
                 key: text(key),
@@ -89,7 +89,7 @@ impl Group<'_> {
     }
 
     /// Returns the longest prefix that contains all keys.
-    fn folder(&self) -> &[u8] {
+    fn common_prefix(&self) -> &[u8] {
         // The keys are in order, so what the first and the last one share is the beginning of all.
         let (Some(first), Some(last)) = (self.keys.first(), self.keys.last()) else { return b"" };
         let shared = first.iter().zip(*last).take_while(|(first, last)| first == last).count();
@@ -99,25 +99,25 @@ impl Group<'_> {
 }
 
 /// Returns the key up to its first slash; empty: the key is in no prefix.
-fn top_folder(key: &[u8]) -> &[u8] {
+fn top_prefix(key: &[u8]) -> &[u8] {
     key.iter().position(|byte| *byte == b'/').map_or(b"", |slash| &key[..=slash])
 }
 
 /// Returns the newest changes of all keys that the client may read, without old values. Konsul's own record of notifications would fill the
 /// list while something fails, so it is left out.
 pub(crate) fn newest(view: &View, guard: &Guard) -> Result<Vec<KeyChange>, StateError> {
-    let mut groups = Groups::new(NEWEST);
-    for change in view.kv_changes(None)?.take(SEARCHED_MAX) {
+    let mut groups = Groups::new(OVERVIEW_GROUPS);
+    for change in view.kv_changes(None)?.take(SCANNED_CHANGES_MAX) {
         let change = change?;
         if change.key != NOTIFICATIONS.as_bytes() && guard.shows_key(change.key) && groups.add(change).is_break() {
             break;
         }
     }
-    groups.described(view)
+    groups.to_api(view)
 }
 
 /// Converts a change to JSON. Only values below `value_bytes_max` are included.
-pub(crate) fn described(
+pub(crate) fn to_api(
     view: &View,
     change: &konsul_state::KeyChange<'_>,
     value_bytes_max: usize,
@@ -171,8 +171,8 @@ mod tests {
     use super::*;
     use konsul_state::Index;
 
-    const DEPLOY: Author<'_> = Author::User(7);
-    const ANNA: Author<'_> = Author::User(8);
+    const DEPLOY_AUTHOR: Author<'_> = Author::User(7);
+    const OTHER_AUTHOR: Author<'_> = Author::User(8);
 
     fn change<'k>(key: &'k str, kind: ChangeKind, index: u64, author: Author<'k>) -> konsul_state::KeyChange<'k> {
         let written = WriteInfo { index: Index::new(index), time_ms: Some(index * 1_000), author };
@@ -180,22 +180,22 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_one_client_folder_and_minute_are_one_group_and_so_is_a_deletion() {
+    fn changes_are_grouped_by_client_prefix_and_minute_or_by_deletion() {
         use ChangeKind::{Changed, Created, Deleted};
         let newest_first = [
-            change("web/b", Deleted, 200, ANNA),
-            change("app/shop/a", Deleted, 200, ANNA),
-            change("deploy/x/2", Created, 190, DEPLOY),
-            change("deploy/x/1", Changed, 140, DEPLOY),
-            change("deploy/x/0", Changed, 130, DEPLOY),
-            change("app/pool", Changed, 129, DEPLOY),
-            change("app/pool", Changed, 128, ANNA),
-            change("top", Changed, 1, ANNA),
+            change("web/b", Deleted, 200, OTHER_AUTHOR),
+            change("app/shop/a", Deleted, 200, OTHER_AUTHOR),
+            change("deploy/x/2", Created, 190, DEPLOY_AUTHOR),
+            change("deploy/x/1", Changed, 140, DEPLOY_AUTHOR),
+            change("deploy/x/0", Changed, 130, DEPLOY_AUTHOR),
+            change("app/pool", Changed, 129, DEPLOY_AUTHOR),
+            change("app/pool", Changed, 128, OTHER_AUTHOR),
+            change("top", Changed, 1, OTHER_AUTHOR),
         ];
         let mut groups = Groups::new(5);
         let taken = newest_first.iter().take_while(|change| groups.add(**change).is_continue()).count();
         assert_eq!(taken, 7);
-        let about: Vec<ChangeGroup> = groups.found.iter().map(Group::about).collect();
+        let about: Vec<ChangeGroup> = groups.items.iter().map(Group::summary).collect();
         let shown: Vec<(u64, &str, u64)> =
             about.iter().map(|group| (group.keys, group.folder.as_str(), group.oldest.index)).collect();
         assert_eq!(

@@ -12,7 +12,7 @@ use konsul_state::{Command, KvBatch, KvWrite, StateError, TXN_RESULT_BYTES_MAX, 
 /// The most keys that the tree deletions of one transaction or batch may delete together. A separate deletion of a tree is done in steps.
 const DELETED_KEYS_MAX: usize = 100_000;
 /// Up to these bounds, the thread that serves the request computes the cost itself.
-const AT_ONCE: Weight = Weight { deleted_keys: 1_000, result_bytes: 128 << 10 };
+const INLINE_LIMIT: Weight = Weight { deleted_keys: 1_000, result_bytes: 128 << 10 };
 
 /// The cost of a transaction or a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -55,16 +55,16 @@ impl Weight {
 pub(crate) async fn check(context: &Context, command: &Command<'_>) -> Result<Weight, ApiError> {
     let consensus = &context.cluster.consensus;
     let permit = consensus.permit(Consistency::Stale).await?;
-    let weight = Weight::of(command, &consensus.view(&permit)?, AT_ONCE)?;
-    if weight.is_within(AT_ONCE) {
+    let weight = Weight::of(command, &consensus.view(&permit)?, INLINE_LIMIT)?;
+    if weight.is_within(INLINE_LIMIT) {
         return Ok(weight);
     }
     let mut encoded = Vec::new();
     command.encode(&mut encoded);
     let max = Weight { deleted_keys: DELETED_KEYS_MAX, result_bytes: TXN_RESULT_BYTES_MAX };
     let view = consensus.view(&permit)?;
-    let workers = &context.reader.large.workers;
-    let mut turn = workers.turn();
+    let workers = &context.reader.large_responses.workers;
+    let mut turn = workers.begin_job();
     let weighed = workers.run(&mut turn, move || {
         let command = Command::decode(&encoded).expect("it was encoded by this program");
         Weight::of(&command, &view, max)

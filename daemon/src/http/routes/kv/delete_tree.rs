@@ -2,31 +2,32 @@
 //! and write in between, so they may see a part of it.
 
 use crate::http::context::{ApiRequest, Context};
+use crate::http::permissions::ClientProposer;
 use crate::http::protocol::error::ApiError;
 use crate::http::read::large::Workers;
-use crate::http::rights::Changes;
 use crate::raft::{Committed, Consensus, Consistency, NotCommitted};
 use konsul_state::{KeepHistory, KvBatch, KvWrite, Part, Proposal, STEP_KEYS_MAX};
 use std::time::Duration;
 
 /// Up to this number, the thread that serves the request counts the keys itself.
-const COUNTED_AT_ONCE: usize = 1_000;
+const INLINE_KEYS_MAX: usize = 1_000;
 /// How long this node may take to apply a step. The next step is computed from its state.
-const APPLY_MAX: Duration = Duration::from_secs(10);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before a retry while the cluster is busy with other writes.
-const BUSY_PAUSE: Duration = Duration::from_millis(100);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
 const BUSY_TRIES_MAX: u32 = 100;
 
 /// Deletes the tree. Returns the outcome of the last command.
 pub(crate) async fn delete(context: &Context, request: &ApiRequest<'_>, prefix: &[u8]) -> Result<bool, ApiError> {
-    let (consensus, changes) = (&context.cluster.consensus, context.changes(request));
+    let (consensus, proposer) = (&context.cluster.consensus, context.client_proposer(request));
     let permit = consensus.permit(Consistency::Stale).await?;
-    let count = consensus.view(&permit)?.kv_count(prefix, COUNTED_AT_ONCE)?;
-    if count < COUNTED_AT_ONCE {
-        return Ok(propose(&changes, prefix, &KvWrite::DeleteTree { prefix }).await?.outcome);
+    let count = consensus.view(&permit)?.kv_count(prefix, INLINE_KEYS_MAX)?;
+    if count < INLINE_KEYS_MAX {
+        return Ok(propose(&proposer, prefix, &KvWrite::DeleteTree { prefix }).await?.outcome);
     }
-    let workers = context.reader.large.workers.clone();
-    let steps = Steps { consensus: consensus.clone(), changes, workers, prefix: prefix.to_vec(), is_begun: false };
+    let workers = context.reader.large_responses.workers.clone();
+    let steps =
+        TreeDeletion { consensus: consensus.clone(), proposer, workers, prefix: prefix.to_vec(), is_begun: false };
     // Runs in its own task, so that a client that disconnects does not leave half of the tree behind.
     let deleting = context.tasks.spawn(steps.run());
     deleting.await?
@@ -34,32 +35,32 @@ pub(crate) async fn delete(context: &Context, request: &ApiRequest<'_>, prefix: 
 
 /// Proposes to delete a part of the tree or all of it, if the client may delete all of it.
 async fn propose<P: Proposal>(
-    changes: &Changes,
+    changes: &ClientProposer,
     prefix: &[u8],
     command: &P,
 ) -> Result<Committed<P::Outcome>, ApiError> {
     changes.propose(command, |guard, _| Ok(guard.require_tree(prefix)?)).await
 }
 
-struct Steps {
+struct TreeDeletion {
     consensus: Consensus,
-    changes: Changes,
+    proposer: ClientProposer,
     workers: Workers,
     prefix: Vec<u8>,
     /// Whether a step has deleted something.
     is_begun: bool,
 }
 
-impl Steps {
+impl TreeDeletion {
     async fn run(mut self) -> Result<bool, ApiError> {
         while let Some(parts) = self.next().await? {
             // The history keeps a deletion whole or not at all, and it has no space for one with several steps.
-            self.changes = self.changes.clone().keeping(KeepHistory::Nothing);
+            self.proposer = self.proposer.clone().with_history(KeepHistory::Nothing);
             let ops = parts.iter().map(Part::deletion).collect();
             let index = self.propose(&KvBatch { atomic: false, ops }).await?.index;
             self.is_begun = true;
             let applied = self.consensus.watches().applied_at_least(index);
-            if tokio::time::timeout(APPLY_MAX, applied).await.is_err() {
+            if tokio::time::timeout(APPLY_TIMEOUT, applied).await.is_err() {
                 return Err(self.interrupted(&"this node is too far behind the log"));
             }
         }
@@ -70,7 +71,7 @@ impl Steps {
     async fn next(&self) -> Result<Option<Vec<Part>>, ApiError> {
         let permit = self.consensus.permit(Consistency::Stale).await?;
         let (view, prefix) = (self.consensus.view(&permit)?, self.prefix.clone());
-        let mut turn = self.workers.turn();
+        let mut turn = self.workers.begin_job();
         let found = self.workers.run(&mut turn, move || view.first_part(&prefix, STEP_KEYS_MAX));
         Ok(found.await.ok_or_else(ApiError::stopping)??)
     }
@@ -78,10 +79,10 @@ impl Steps {
     async fn propose<P: Proposal>(&self, command: &P) -> Result<Committed<P::Outcome>, ApiError> {
         let mut tries = 0;
         loop {
-            match propose(&self.changes, &self.prefix, command).await {
+            match propose(&self.proposer, &self.prefix, command).await {
                 Err(ApiError::Propose(NotCommitted::Busy { .. })) if tries < BUSY_TRIES_MAX => {
                     tries += 1;
-                    tokio::time::sleep(BUSY_PAUSE).await;
+                    tokio::time::sleep(BUSY_RETRY_DELAY).await;
                 }
                 Err(error) if self.is_begun => return Err(self.interrupted(&error)),
                 result => return result,
@@ -91,6 +92,6 @@ impl Steps {
 
     fn interrupted(&self, why: &dyn std::fmt::Display) -> ApiError {
         let text = format!("only a part of the keys was deleted: {why}; repeat the request to delete the rest");
-        ApiError::not_in_time(text)
+        ApiError::timed_out(text)
     }
 }

@@ -1,7 +1,7 @@
 //! `/v1/cluster/history/<key>`: who changed a key, and its old values.
 
-use super::changes::{Groups, described};
-use super::{LITERAL, check_key, truth};
+use super::changes::{Groups, to_api};
+use super::{LITERAL, bool_response, check_key};
 use crate::acl::Guard;
 use crate::cluster::audit::event;
 use crate::http::audited::Attempt;
@@ -9,8 +9,8 @@ use crate::http::context::{ApiRequest, Context};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::query::{QueryString, quoted};
-use crate::http::read::query::{Answer, Large, Query, ReadResult};
-use crate::http::route::{Acl, Handler, Method, PRETTY, Param, Reads, Route, RouteBuilder};
+use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
+use crate::http::route::{Acl, Handler, Method, PRETTY, Param, ReadParams, Route, RouteBuilder};
 use crate::watch::Topic;
 use konsul_api::history::{History, KeyChange};
 use konsul_state::{ForgetHistory, Index, Level, Resource, StateError, View, WatchKind};
@@ -19,7 +19,7 @@ use std::sync::Arc;
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster(Method::Get, PATH, "Read the changes of a key, or of all keys under a prefix")
         .acl(Acl::Read(Resource::Key))
-        .reads(Reads::Blocking)
+        .reads(ReadParams::Blocking)
         .params(&[KEY, RECURSE, LIMIT, BEFORE, BEFORE_KEY, SINCE, FULL, GROUPED, LITERAL, PRETTY])
         .handler(Handler::Query(read)),
     RouteBuilder::cluster_write(
@@ -64,14 +64,14 @@ const LIST_BYTES_MAX: usize = 8 << 20;
 struct HistoryQuery {
     path: Box<[u8]>,
     /// The range of a list; `None`: all changes of one key.
-    list: Option<List>,
-    is_full: bool,
+    list: Option<ListRange>,
+    has_full_values: bool,
     pretty: bool,
 }
 
 /// The requested part of the changes under a prefix.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct List {
+struct ListRange {
     limit: usize,
     /// The index and the key of a change: only those before it. With an empty key, all of them have a lower index.
     before: Option<(u64, Box<[u8]>)>,
@@ -82,15 +82,20 @@ struct List {
 fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let query = &request.query;
     let list = if query.has("recurse") { Some(list(query)?) } else { None };
-    check_key(request.rest, list.is_some())?;
-    Ok(Arc::new(HistoryQuery { path: request.rest.into(), list, is_full: query.has("full"), pretty: request.pretty() }))
+    check_key(request.path_suffix, list.is_some())?;
+    Ok(Arc::new(HistoryQuery {
+        path: request.path_suffix.into(),
+        list,
+        has_full_values: query.has("full"),
+        pretty: request.pretty(),
+    }))
 }
 
 fn number(query: &QueryString<'_>, name: &str) -> Result<Option<u64>, ApiError> {
     query.uint(name).map_err(|error| ApiError::bad_request(format!("{name}: {error}")))
 }
 
-fn list(query: &QueryString<'_>) -> Result<List, ApiError> {
+fn list(query: &QueryString<'_>) -> Result<ListRange, ApiError> {
     let limit = number(query, "limit")?.unwrap_or(LIMIT_DEFAULT);
     if !(1..=LIMIT_MAX).contains(&limit) {
         return Err(ApiError::bad_request(format!("limit: {limit} is not between 1 and {LIMIT_MAX}")));
@@ -99,7 +104,7 @@ fn list(query: &QueryString<'_>) -> Result<List, ApiError> {
     let before = number(query, "before")?.map(|index| (index, before_key.into()));
     let limit = usize::try_from(limit).expect("a small number");
     let since_ms = number(query, "since")?.unwrap_or(0);
-    Ok(List { limit, before, since_ms, is_grouped: query.has("grouped") })
+    Ok(ListRange { limit, before, since_ms, is_grouped: query.has("grouped") })
 }
 
 impl Query for HistoryQuery {
@@ -110,25 +115,31 @@ impl Query for HistoryQuery {
         }]
     }
 
-    fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
-        self.require(guard)?;
+    fn read_inline(
+        &self,
+        view: &View,
+        guard: &Guard,
+        seen: u64,
+        limits: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError> {
+        self.authorize(guard)?;
         let index = self.index_of(view)?;
         // A list has to search all changes, and the old values of a key may be long.
-        if (self.list.is_some() || self.is_full) && index.get() > seen {
+        if (self.list.is_some() || self.has_full_values) && index.get() > seen {
             return Ok(None);
         }
-        ReadResult::of(index, seen, || self.answer(view, guard, limits)).map(Some)
+        ReadResult::of(index, seen, || self.response(view, guard, limits)).map(Some)
     }
 
-    fn large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<Large, ApiError> {
-        self.require(guard)?;
-        ReadResult::of(self.index_of(view)?, 0, || self.answer(view, guard, limits)).map(Large::Whole)
+    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
+        self.authorize(guard)?;
+        ReadResult::of(self.index_of(view)?, 0, || self.response(view, guard, limits)).map(LargeRead::Whole)
     }
 }
 
 impl HistoryQuery {
     /// Old values need the same permission as the current one.
-    fn require(&self, guard: &Guard) -> Result<(), ApiError> {
+    fn authorize(&self, guard: &Guard) -> Result<(), ApiError> {
         match self.list {
             Some(_) => Ok(guard.require_list(&self.path)?),
             None => Ok(guard.require(Resource::Key, &self.path, Level::Read)?),
@@ -142,24 +153,24 @@ impl HistoryQuery {
         })
     }
 
-    fn answer(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<Answer, ApiError> {
+    fn response(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
         let changes = match &self.list {
-            Some(list) => self.listed(view, guard, list)?,
+            Some(list) => self.list_changes(view, guard, list)?,
             None => {
                 let changes = view.kv_history(&self.path)?;
-                let bytes_max = if self.is_full { usize::MAX } else { VALUE_BYTES_MAX };
-                changes.iter().map(|change| described(view, change, bytes_max)).collect::<Result<_, _>>()?
+                let bytes_max = if self.has_full_values { usize::MAX } else { VALUE_BYTES_MAX };
+                changes.iter().map(|change| to_api(view, change, bytes_max)).collect::<Result<_, _>>()?
             }
         };
-        let why_not = self.why_not(view, guard)?;
+        let why_not = self.exclusion_reason(view, guard)?;
         let history = History { enabled: why_not.is_none(), why_not, changes };
-        Answer::serialized(&history, self.pretty, limits)
+        QueryResponse::serialized(&history, self.pretty, limits)
     }
 
-    fn listed(&self, view: &View, guard: &Guard, list: &List) -> Result<Vec<KeyChange>, ApiError> {
+    fn list_changes(&self, view: &View, guard: &Guard, list: &ListRange) -> Result<Vec<KeyChange>, ApiError> {
         if !guard.shows_tree(&self.path) {
             // Also if nothing is left out. Otherwise the mark would reveal, prefix by prefix, the names of changed keys.
-            guard.hide();
+            guard.mark_filtered();
         }
         let before = list.before.as_ref().map(|(index, key)| (Index::new(*index), &**key));
         let (mut found, mut bytes) = (Vec::new(), 0);
@@ -178,18 +189,18 @@ impl HistoryQuery {
                 }
                 continue;
             }
-            found.push(described(view, &change, if self.is_full { usize::MAX } else { 0 })?);
-            bytes += change.old.filter(|_| self.is_full).map_or(0, |old| old.value.len());
+            found.push(to_api(view, &change, if self.has_full_values { usize::MAX } else { 0 })?);
+            bytes += change.old.filter(|_| self.has_full_values).map_or(0, |old| old.value.len());
             if found.len() == list.limit || bytes > LIST_BYTES_MAX {
                 break;
             }
         }
-        if list.is_grouped { Ok(groups.described(view)?) } else { Ok(found) }
+        if list.is_grouped { Ok(groups.to_api(view)?) } else { Ok(found) }
     }
 
     /// Returns the reason why old values of this key, or under this prefix, are not kept; `None`: they are, or the client may read no key
     /// there. An exclusion would reveal the location of secrets.
-    fn why_not(&self, view: &View, guard: &Guard) -> Result<Option<String>, StateError> {
+    fn exclusion_reason(&self, view: &View, guard: &Guard) -> Result<Option<String>, StateError> {
         if !view.has_kv_history()? {
             let why = "the history begins with cluster version 4: install the same version on every node, then run \
                        `konsulctl upgrade finalize`";
@@ -209,7 +220,7 @@ impl HistoryQuery {
 
 /// `DELETE`: removes old values.
 async fn forget(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let (path, is_tree) = (request.rest, request.query.has("recurse"));
+    let (path, is_tree) = (request.path_suffix, request.query.has("recurse"));
     check_key(path, is_tree)?;
     let keeps = match request.query.first("always") {
         None => None,
@@ -219,13 +230,13 @@ async fn forget(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     };
     if keeps.is_none() && !context.cluster.consensus.state().view()?.has_kv_history()? {
         // Nothing was kept yet.
-        return Ok(truth(true, request.pretty()));
+        return Ok(bool_response(true, request.pretty()));
     }
     let what = format!("old values of {}{}", if is_tree { "the keys under " } else { "" }, quoted(path));
     let attempt = Attempt::begin(context, request, event::KV_FORGET, what);
     let forgotten = forget_all(context, request, ForgetHistory { path, is_tree, keeps }).await;
     attempt.end(&forgotten);
-    forgotten.map(|()| truth(true, request.pretty()))
+    forgotten.map(|()| bool_response(true, request.pretty()))
 }
 
 /// Removes old values in steps, because a node applies nothing else during a command.
@@ -238,7 +249,7 @@ async fn forget_all(context: &Context, request: &ApiRequest<'_>, command: Forget
         };
         Ok(allowed?)
     };
-    let changes = context.changes(request);
+    let changes = context.client_proposer(request);
     loop {
         let forgotten = changes.propose(&command, may_forget).await;
         if !forgotten.map_err(ApiError::conflict_if_refused)?.outcome {
@@ -273,15 +284,15 @@ mod tests {
             batch.commit().unwrap();
         }
         let view = scratch.store().view().unwrap();
-        let limits = LiveLimits::new(HttpLimits::none());
+        let limits = LiveLimits::new(HttpLimits::unlimited());
         let seen = |readable: &str, path: &str| {
             let (resource, level) = ("key".to_owned(), "read".to_owned());
             let rule = AgentRule { resource, name: readable.to_owned(), is_prefix: true, level };
             let guard =
-                Guard::from_agent_rights(&AgentPermissions { rules: vec![rule], ..AgentPermissions::default() });
-            let list = Some(List { limit: 9, before: None, since_ms: 0, is_grouped: false });
-            let query = HistoryQuery { path: path.as_bytes().into(), list, is_full: false, pretty: false };
-            (format!("{:?}", query.answer(&view, &guard, &limits).unwrap()), guard.has_hidden())
+                Guard::from_agent_permissions(&AgentPermissions { rules: vec![rule], ..AgentPermissions::default() });
+            let list = Some(ListRange { limit: 9, before: None, since_ms: 0, is_grouped: false });
+            let query = HistoryQuery { path: path.as_bytes().into(), list, has_full_values: false, pretty: false };
+            (format!("{:?}", query.response(&view, &guard, &limits).unwrap()), guard.has_hidden())
         };
         let nothing = seen("app/", "none/");
         assert!(nothing.1 && nothing.0.contains("true"), "{nothing:?}");

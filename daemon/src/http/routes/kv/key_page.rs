@@ -6,8 +6,8 @@ use crate::acl::Guard;
 use crate::http::context::ApiRequest;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
-use crate::http::read::query::{Answer, Large, Query, ReadResult};
-use crate::http::route::{Acl, Handler, Method, PRETTY, Param, Reads, Route, RouteBuilder};
+use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
+use crate::http::route::{Acl, Handler, Method, PRETTY, Param, ReadParams, Route, RouteBuilder};
 use crate::http::routes::session::id;
 use crate::watch::Topic;
 use konsul_api::key_page::{KeyPage, KeySummary};
@@ -19,7 +19,7 @@ use std::sync::Arc;
 pub(crate) const ROUTES: &[Route] =
     &[RouteBuilder::cluster(Method::Get, "/v1/cluster/keys/{key}", "List one level of the tree of keys, page by page")
         .acl(Acl::Read(Resource::Key))
-        .reads(Reads::Blocking)
+        .reads(ReadParams::Blocking)
         .params(&[KEY, AFTER, LIMIT, LITERAL, PRETTY])
         .handler(Handler::Query(read))];
 
@@ -29,11 +29,11 @@ const LIMIT: Param = Param::new("limit", "Number of keys and prefixes per page, 
 const SEPARATOR: &[u8] = b"/";
 const LIMIT_MAX: u64 = 1_000;
 /// Also the number of entries that the threads that serve requests read themselves.
-const LIMIT_USUAL: usize = 200;
+const LIMIT_DEFAULT: usize = 200;
 const PREVIEW_CHARS: usize = 80;
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct KeyLevel {
+struct KeyPageQuery {
     prefix: Box<[u8]>,
     after: Option<Box<[u8]>>,
     limit: usize,
@@ -41,18 +41,18 @@ struct KeyLevel {
 }
 
 fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    let prefix = request.rest;
+    let prefix = request.path_suffix;
     check_key(prefix, true)?;
-    let after = request.query.given("after");
+    let after = request.query.non_empty("after");
     if after.is_some_and(|after| !after.starts_with(prefix)) {
         return Err(ApiError::bad_request("`after` must begin with the prefix in the path"));
     }
     let limit = match request.query.uint("limit")? {
-        None => LIMIT_USUAL,
-        Some(limit @ 1..=LIMIT_MAX) => usize::try_from(limit).unwrap_or(LIMIT_USUAL),
+        None => LIMIT_DEFAULT,
+        Some(limit @ 1..=LIMIT_MAX) => usize::try_from(limit).unwrap_or(LIMIT_DEFAULT),
         Some(_) => return Err(ApiError::bad_request(format!("`limit` must be between 1 and {LIMIT_MAX}"))),
     };
-    Ok(Arc::new(KeyLevel { prefix: prefix.into(), after: after.map(Into::into), limit, pretty: request.pretty() }))
+    Ok(Arc::new(KeyPageQuery { prefix: prefix.into(), after: after.map(Into::into), limit, pretty: request.pretty() }))
 }
 
 /// Returns the index of all keys. That of one level would be the newest of all keys below it, which would all have to be read. So a client
@@ -61,7 +61,7 @@ fn index(view: &View) -> Result<Index, StateError> {
     Ok(view.kv_get(b"")?.1)
 }
 
-impl Query for KeyLevel {
+impl Query for KeyPageQuery {
     fn topics(&self) -> Vec<Topic> {
         vec![Topic::prefix(WatchKind::Kv, &self.prefix)]
     }
@@ -70,26 +70,32 @@ impl Query for KeyLevel {
         Ok(Some(index(view)?))
     }
 
-    fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+    fn read_inline(
+        &self,
+        view: &View,
+        guard: &Guard,
+        seen: u64,
+        limits: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError> {
         guard.require_list(&self.prefix)?;
         let index = index(view)?;
         // Before a client gets the first key that it may see, many others may be skipped.
-        let is_short = self.limit <= LIMIT_USUAL && guard.shows_tree(&self.prefix);
+        let is_short = self.limit <= LIMIT_DEFAULT && guard.shows_tree(&self.prefix);
         if !is_short && index.get() > seen {
             return Ok(None);
         }
-        ReadResult::of(index, seen, || self.answer(view, guard, limits)).map(Some)
+        ReadResult::of(index, seen, || self.response(view, guard, limits)).map(Some)
     }
 
-    fn large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<Large, ApiError> {
+    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         guard.require_list(&self.prefix)?;
-        ReadResult::of(index(view)?, 0, || self.answer(view, guard, limits)).map(Large::Whole)
+        ReadResult::of(index(view)?, 0, || self.response(view, guard, limits)).map(LargeRead::Whole)
     }
 }
 
-impl KeyLevel {
-    fn answer(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<Answer, ApiError> {
-        Answer::serialized(&self.page(view, guard)?, self.pretty, limits)
+impl KeyPageQuery {
+    fn response(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
+        QueryResponse::serialized(&self.page(view, guard)?, self.pretty, limits)
     }
 
     fn page(&self, view: &View, guard: &Guard) -> Result<KeyPage, StateError> {
@@ -97,7 +103,7 @@ impl KeyLevel {
         let mut has_more = false;
         if guard.may_list(&self.prefix) {
             let walked = view.kv_keys_after(&self.prefix, SEPARATOR, self.after.as_deref(), |key| {
-                if !self.shows(guard, key) {
+                if !self.is_visible(guard, key) {
                     return ControlFlow::Continue(());
                 }
                 if keys.len() == self.limit {
@@ -108,7 +114,7 @@ impl KeyLevel {
             })?;
             has_more = walked.is_break();
         } else {
-            guard.hide();
+            guard.mark_filtered();
         }
         let next = keys.last().filter(|_| has_more).map(|key| text(key));
         let entries = keys.into_iter().map(|key| self.summary(view, key)).collect::<Result<_, _>>()?;
@@ -116,34 +122,34 @@ impl KeyLevel {
     }
 
     /// Returns the length of the prefix that is listed. The prefix may continue with the beginning of a name.
-    fn folder_bytes(&self) -> usize {
+    fn parent_prefix_len(&self) -> usize {
         self.prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)
     }
 
-    fn is_folder(&self, key: &[u8]) -> bool {
+    fn is_prefix(&self, key: &[u8]) -> bool {
         key.len() > self.prefix.len() && key.ends_with(SEPARATOR)
     }
 
     /// Returns whether the client may see this key, or anything in this prefix.
-    fn shows(&self, guard: &Guard, key: &[u8]) -> bool {
-        if !self.is_folder(key) {
+    fn is_visible(&self, guard: &Guard, key: &[u8]) -> bool {
+        if !self.is_prefix(key) {
             return guard.shows_key(key);
         }
         let is_shown = guard.may_list(key);
         if !is_shown {
-            guard.hide();
+            guard.mark_filtered();
         }
         is_shown
     }
 
     fn summary(&self, view: &View, key: &[u8]) -> Result<KeySummary, StateError> {
-        let is_folder = self.is_folder(key);
-        let entry = if is_folder { None } else { view.kv_get(key)?.0 };
-        let written = if is_folder { None } else { view.kv_written(key)? };
+        let is_directory = self.is_prefix(key);
+        let entry = if is_directory { None } else { view.kv_get(key)?.0 };
+        let written = if is_directory { None } else { view.kv_written(key)? };
         Ok(KeySummary {
-            name: text(&key[self.folder_bytes()..]),
+            name: text(&key[self.parent_prefix_len()..]),
             key: text(key),
-            is_folder,
+            is_folder: is_directory,
             size: entry.map_or(0, |entry| to_u64(entry.value.len())),
             preview: entry.and_then(|entry| preview(entry.value)),
             flags: entry.map_or(0, |entry| entry.flags),
@@ -180,7 +186,7 @@ mod tests {
     use crate::storage::Scratch;
     use konsul_state::{Command, KvWrite, Outcome};
 
-    fn filled(keys: &[&str]) -> (tempfile::TempDir, Scratch) {
+    fn state_with(keys: &[&str]) -> (tempfile::TempDir, Scratch) {
         let dir = tempfile::tempdir().unwrap();
         let scratch = Scratch::create(dir.path()).unwrap();
         let mut batch = scratch.store().batch().unwrap();
@@ -199,15 +205,15 @@ mod tests {
     }
 
     #[test]
-    fn pages_continue_where_the_last_one_ended_and_a_folder_is_one_entry() {
+    fn pages_continue_where_the_last_one_ended_and_a_prefix_is_one_entry() {
         let mut keys: Vec<String> = (0..50).map(|n| format!("app/many/{n}")).collect();
         keys.extend(["app/", "app/a", "app/z", "other"].map(str::to_owned));
-        let (_dir, scratch) = filled(&keys.iter().map(String::as_str).collect::<Vec<_>>());
+        let (_dir, scratch) = state_with(&keys.iter().map(String::as_str).collect::<Vec<_>>());
         let view = scratch.store().view().unwrap();
         let page = |prefix: &str, after: Option<&str>, limit| {
             let after = after.map(|after| after.as_bytes().into());
-            KeyLevel { prefix: prefix.as_bytes().into(), after, limit, pretty: false }
-                .page(&view, &Guard::OPEN)
+            KeyPageQuery { prefix: prefix.as_bytes().into(), after, limit, pretty: false }
+                .page(&view, &Guard::ALLOW_ALL)
                 .unwrap()
         };
         let first = page("app/", None, 3);

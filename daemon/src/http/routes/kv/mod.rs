@@ -17,7 +17,9 @@ use crate::http::protocol::headers::{self, value};
 use crate::http::protocol::query::QueryString;
 use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::read::Query;
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder, done};
+use crate::http::route::{
+    Acl, DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder, ready_future,
+};
 use crate::http::routes::session::id;
 use bytes::Bytes;
 use hyper::Response;
@@ -28,18 +30,18 @@ use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get(PATH, "Read a key, a tree or a list of keys")
-        .reads(Reads::Blocking)
+        .reads(ReadParams::Blocking)
         .params(&[KEY, RAW, RECURSE_GET, KEYS, SEPARATOR, LITERAL, DC, PRETTY])
         .acl(Acl::Read(Resource::Key))
         .handler(Handler::Query(read)),
     RouteBuilder::write(Method::Put, PATH, "Write a key; the body is the value")
-        .reads(Reads::Checked)
+        .reads(ReadParams::ValidatedOnly)
         .params(&[KEY, CAS_PUT, FLAGS, ACQUIRE, RELEASE, UNDOABLE, LITERAL, DC])
         .acl(Acl::Write(Resource::Key))
-        .body(RequestBody::Bytes { about: "The value." })
+        .body(RequestBody::Bytes { description: "The value." })
         .handler(Handler::Member(|context, request, body| Box::pin(put(context, request, body)))),
     RouteBuilder::write(Method::Delete, PATH, "Delete a key or a tree")
-        .reads(Reads::Checked)
+        .reads(ReadParams::ValidatedOnly)
         .params(&[KEY, RECURSE_DELETE, CAS_DELETE, UNDOABLE, LITERAL, DC])
         .acl(Acl::Write(Resource::Key))
         .handler(Handler::Member(|context, request, _| Box::pin(delete(context, request)))),
@@ -47,7 +49,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[KEY_BYTES, VALUE_BYTES])
         .acl(Acl::OwnToken)
         .with_json_errors()
-        .handler(Handler::Member(|context, request, _| done(validate(context, request)))),
+        .handler(Handler::Member(|context, request, _| ready_future(validate(context, request)))),
 ];
 
 const PATH: &str = "/v1/kv/{key}";
@@ -75,8 +77,8 @@ const VALUE_BYTES: Param = Param::new("value_bytes", "The length of the value.")
 /// `GET`: reads one entry, a value, a tree, or a list of keys.
 fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let shape = shape(request);
-    check_key(request.rest, matches!(shape, Shape::Tree | Shape::Keys { .. }))?;
-    Ok(Arc::new(KvQuery { shape, pretty: request.pretty(), key: request.rest.into() }))
+    check_key(request.path_suffix, matches!(shape, Shape::Tree | Shape::Keys { .. }))?;
+    Ok(Arc::new(KvQuery { shape, pretty: request.pretty(), key: request.path_suffix.into() }))
 }
 
 fn shape(request: &ApiRequest<'_>) -> Shape {
@@ -98,19 +100,19 @@ fn shape(request: &ApiRequest<'_>) -> Shape {
 
 /// `PUT`: writes the body as the value.
 async fn put(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Result<Response<Body>, ApiError> {
-    let key = request.rest;
+    let key = request.path_suffix;
     check_key(key, false)?;
-    request.query.exclusive(&["cas", "acquire", "release"])?;
-    request.query.exclusive(&["undoable", "acquire"])?;
-    request.query.exclusive(&["undoable", "release"])?;
+    request.query.check_exclusive(&["cas", "acquire", "release"])?;
+    request.query.check_exclusive(&["undoable", "acquire"])?;
+    request.query.check_exclusive(&["undoable", "release"])?;
     let flags = request.query.uint("flags")?.unwrap_or(0);
     let cas = request.query.uint("cas")?;
-    let lock = lock(&request.query)?;
+    let lock = lock_params(&request.query)?;
     let value = upload::read(body, context.value_limit()).await?;
     if let Some((acquire, session)) = lock {
         let write = LockWrite { acquire, key, value: &value, flags, session };
-        let locked = context.changes(request).propose(&write, |guard, _| may_write(guard, key)).await?;
-        return Ok(truth(locked.outcome, request.pretty()));
+        let locked = context.client_proposer(request).propose(&write, |guard, _| may_write(guard, key)).await?;
+        return Ok(bool_response(locked.outcome, request.pretty()));
     }
     let write = match cas {
         None => KvWrite::Set { key, value: &value, flags },
@@ -120,19 +122,19 @@ async fn put(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Resul
 }
 
 /// Returns the session, and whether it acquires (`true`) or releases the lock.
-fn lock(query: &QueryString<'_>) -> Result<Option<(bool, [u8; 16])>, ApiError> {
+fn lock_params(query: &QueryString<'_>) -> Result<Option<(bool, [u8; 16])>, ApiError> {
     let (acquire, session) = match (query.first("acquire"), query.first("release")) {
         (Some(session), _) => (true, session),
         (None, Some(session)) => (false, session),
         (None, None) => return Ok(None),
     };
-    id::of_lock(session, acquire).map(|id| Some((acquire, id))).map_err(ApiError::refused)
+    id::parse_for_lock(session, acquire).map(|id| Some((acquire, id))).map_err(ApiError::refused)
 }
 
 /// `DELETE`: deletes a key, or with `?recurse` everything under a prefix.
 async fn delete(context: &Context, request: &ApiRequest<'_>) -> Result<Response<Body>, ApiError> {
-    let key = request.rest;
-    request.query.exclusive(&["recurse", "cas"])?;
+    let key = request.path_suffix;
+    request.query.check_exclusive(&["recurse", "cas"])?;
     let recurse = request.query.has("recurse");
     check_key(key, recurse)?;
     let cas = request.query.uint("cas")?;
@@ -140,8 +142,8 @@ async fn delete(context: &Context, request: &ApiRequest<'_>) -> Result<Response<
         _ if recurse && request.query.has("undoable") => KvWrite::DeleteTree { prefix: key },
         _ if recurse => {
             let deleting = delete_tree::delete(context, request, key);
-            let deleted = audited::deleting(context, request, &[key], deleting, |is_done| *is_done).await?;
-            return Ok(truth(deleted, request.pretty()));
+            let deleted = audited::audit_deletion(context, request, &[key], deleting, |is_done| *is_done).await?;
+            return Ok(bool_response(deleted, request.pretty()));
         }
         None => KvWrite::Delete { key },
         Some(index) => KvWrite::DeleteCas { key, index },
@@ -151,16 +153,19 @@ async fn delete(context: &Context, request: &ApiRequest<'_>) -> Result<Response<
 
 async fn propose(context: &Context, request: &ApiRequest<'_>, write: KvWrite<'_>) -> Result<Response<Body>, ApiError> {
     let is_undoable = request.query.has("undoable");
-    let changes =
-        context.changes(request).keeping(if is_undoable { KeepHistory::Required } else { KeepHistory::Usual });
+    let changes = context.client_proposer(request).with_history(if is_undoable {
+        KeepHistory::Required
+    } else {
+        KeepHistory::Usual
+    });
     let proposed = async {
-        let written = changes.propose(&write, |guard, _| may(guard, &write)).await;
+        let written = changes.propose(&write, |guard, _| authorize(guard, &write)).await;
         // The history may refuse the write, which is a conflict and not an error of Consul's API.
         if is_undoable { written.map_err(ApiError::conflict_if_refused) } else { written }
     };
     let trees = audited::deleted_trees([&write]);
-    let written = audited::deleting(context, request, &trees, proposed, |written| written.outcome).await?;
-    Ok(truth(written.outcome, request.pretty()))
+    let written = audited::audit_deletion(context, request, &trees, proposed, |written| written.outcome).await?;
+    Ok(bool_response(written.outcome, request.pretty()))
 }
 
 /// Checks sizes against the limits of a write, so that a client finds a mistake before its first write.
@@ -176,7 +181,7 @@ fn validate(context: &Context, request: &ApiRequest<'_>) -> Result<Response<Body
         let text = format!("the value has {value_bytes} bytes; at most {bytes_max} are accepted. {advice}");
         return Err(ApiError::bad_request(text));
     }
-    Ok(truth(true, false))
+    Ok(bool_response(true, false))
 }
 
 fn may_write(guard: &Guard, key: &[u8]) -> Result<(), ApiError> {
@@ -184,7 +189,7 @@ fn may_write(guard: &Guard, key: &[u8]) -> Result<(), ApiError> {
 }
 
 /// Checks whether the client has the permission to perform this write.
-pub(crate) fn may(guard: &Guard, write: &KvWrite<'_>) -> Result<(), ApiError> {
+pub(crate) fn authorize(guard: &Guard, write: &KvWrite<'_>) -> Result<(), ApiError> {
     match *write {
         KvWrite::Set { key, .. }
         | KvWrite::Cas { key, .. }
@@ -195,14 +200,14 @@ pub(crate) fn may(guard: &Guard, write: &KvWrite<'_>) -> Result<(), ApiError> {
 }
 
 /// Returns `true` or `false` as JSON.
-fn truth(applied: bool, pretty: bool) -> Response<Body> {
+fn bool_response(applied: bool, pretty: bool) -> Response<Body> {
     let text: &'static [u8] = match (applied, pretty) {
         (true, false) => b"true",
         (false, false) => b"false",
         (true, true) => b"true\n",
         (false, true) => b"false\n",
     };
-    headers::ok(value::JSON, Body::Whole(Bytes::from_static(text)))
+    headers::ok(value::JSON, Body::Full(Bytes::from_static(text)))
 }
 
 /// Checks a key or a prefix. Only a prefix may be empty. Consul has no limit for the length, but the store has one.
@@ -230,7 +235,7 @@ mod tests {
     use hyper::header::HeaderMap;
 
     #[test]
-    fn the_parameters_determine_the_form_of_the_answer() {
+    fn the_parameters_determine_the_form_of_the_response() {
         let (uri, headers) = (Uri::default(), HeaderMap::new());
         let client = Client::Remote(([10, 0, 0, 1], 1).into());
         let keys = |separator: &str| Shape::Keys { separator: separator.as_bytes().into() };
@@ -246,10 +251,10 @@ mod tests {
             let query = QueryString::parse(Some(raw)).unwrap();
             let request = ApiRequest {
                 client: &client,
-                asker: Caller::of(Principal::Anybody),
+                caller: Caller::of(Principal::Anonymous),
                 uri: &uri,
                 headers: &headers,
-                rest: b"",
+                path_suffix: b"",
                 query,
                 datacenter: "dc1",
                 node_name: "n1",
@@ -260,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_there_and_fits() {
+    fn empty_and_overlong_keys_are_refused() {
         assert_eq!(check_key(b"", false).unwrap_err().to_string(), "Missing key name");
         check_key(b"", true).unwrap();
         check_key(&[b'a'; 1024], false).unwrap();

@@ -5,14 +5,14 @@ use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
 use crate::http::read::large::{Document, PIECE_BYTES, Part};
-use crate::http::read::query::{Answer, Large, Query, ReadResult};
+use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
 use crate::watch::Topic;
 use konsul_state::{Entry, Index, Level, ListIndex, ListLimit, Resource, View, WatchKind};
 
 /// The bounds for a read on the threads that serve requests. It takes less than a tenth of a millisecond.
-const AT_ONCE: ListLimit = ListLimit { records: 1_000, bytes: PIECE_BYTES };
+const INLINE_LIMIT: ListLimit = ListLimit { records: 1_000, bytes: PIECE_BYTES };
 /// The threads that serve requests encode a single value up to this size.
-const VALUE_BYTES_AT_ONCE: usize = 1 << 20;
+const INLINE_VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// A read of the key/value store.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -46,44 +46,50 @@ impl Query for KvQuery {
         vec![topic]
     }
 
-    fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+    fn read_inline(
+        &self,
+        view: &View,
+        guard: &Guard,
+        seen: u64,
+        limits: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError> {
         let KvQuery { shape, pretty, key } = self;
         let look = match shape {
             Shape::Entry | Shape::Raw => {
                 // Also required for a key that does not exist.
                 guard.require(Resource::Key, key, Level::Read)?;
                 let (entry, index) = view.kv_get(key)?;
-                if entry.is_some_and(|entry| entry.value.len() > VALUE_BYTES_AT_ONCE) && index.get() > seen {
+                if entry.is_some_and(|entry| entry.value.len() > INLINE_VALUE_BYTES_MAX) && index.get() > seen {
                     return Ok(None);
                 }
-                ReadResult::of(index, seen, || self.single(entry.as_ref(), limits))
+                ReadResult::of(index, seen, || self.entry_response(entry.as_ref(), limits))
             }
             Shape::Tree => {
                 guard.require_list(key)?;
-                let Some(mut listed) = view.kv_list(key, AT_ONCE)? else { return Ok(None) };
-                if !guard.is_open() {
+                let Some(mut listed) = view.kv_list(key, INLINE_LIMIT)? else { return Ok(None) };
+                if !guard.allows_all() {
                     listed.entries.retain(|entry| guard.shows_key(entry.key));
                     if listed.entries.is_empty() && !guard.shows_tree(key) {
-                        listed.index = hidden(view, guard)?;
+                        listed.index = hidden_list_index(view, guard)?;
                     }
                 }
                 ReadResult::of(listed.index, seen, || match listed.entries.as_slice() {
-                    [] => Ok(Answer::Absent),
+                    [] => Ok(QueryResponse::Absent),
                     found => entries(found, *pretty, limits),
                 })
             }
             Shape::Keys { separator } => {
                 guard.require_list(key)?;
-                let Some(mut found) = view.kv_keys(key, separator, AT_ONCE)? else { return Ok(None) };
-                if !guard.is_open() {
+                let Some(mut found) = view.kv_keys(key, separator, INLINE_LIMIT)? else { return Ok(None) };
+                if !guard.allows_all() {
                     found.keys.retain(|key| guard.shows_key(key));
                     if found.keys.is_empty() && !guard.shows_tree(key) {
-                        found.index = hidden(view, guard)?;
+                        found.index = hidden_list_index(view, guard)?;
                     }
                 }
                 ReadResult::of(found.index, seen, || {
                     if found.keys.is_empty() && self.is_absent_if_empty() {
-                        Ok(Answer::Absent)
+                        Ok(QueryResponse::Absent)
                     } else {
                         keys(&found.keys, *pretty, limits)
                     }
@@ -93,22 +99,22 @@ impl Query for KvQuery {
         look.map(Some)
     }
 
-    fn large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<Large, ApiError> {
+    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         let prefix = self.key.clone();
         let list = match &self.shape {
             Shape::Entry | Shape::Raw => {
                 guard.require(Resource::Key, &self.key, Level::Read)?;
                 let (entry, index) = view.kv_get(&self.key)?;
-                return ReadResult::of(index, 0, || self.single(entry.as_ref(), limits)).map(Large::Whole);
+                return ReadResult::of(index, 0, || self.entry_response(entry.as_ref(), limits)).map(LargeRead::Whole);
             }
             Shape::Tree => Part::Entries { prefix },
             Shape::Keys { separator } => Part::Keys { prefix, separator: separator.clone() },
         };
         guard.require_list(&self.key)?;
         let parts = vec![Part::Text(b"[".to_vec()), list, Part::Text(b"]".to_vec())];
-        Ok(Large::List {
+        Ok(LargeRead::List {
             index: ListIndex::of(&self.key),
-            document: Document { parts, around: ["", ""], pretty: self.pretty, guard: guard.clone() },
+            document: Document { parts, element_wrapper: ["", ""], pretty: self.pretty, guard: guard.clone() },
             is_absent_if_empty: self.is_absent_if_empty(),
             is_hidden: !guard.may_list(&self.key),
         })
@@ -121,10 +127,12 @@ impl KvQuery {
         !matches!(self.shape, Shape::Keys { .. }) || !self.key.is_empty()
     }
 
-    fn single(&self, entry: Option<&Entry<'_>>, limits: &LiveLimits) -> Result<Answer, ApiError> {
+    fn entry_response(&self, entry: Option<&Entry<'_>>, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
         match entry {
-            None => Ok(Answer::Absent),
-            Some(entry) if self.shape == Shape::Raw => Ok(Answer::Raw(limits.count(entry.value.to_vec().into())?)),
+            None => Ok(QueryResponse::Absent),
+            Some(entry) if self.shape == Shape::Raw => {
+                Ok(QueryResponse::Raw(limits.reserve_response(entry.value.to_vec().into())?))
+            }
             Some(entry) => entries(std::slice::from_ref(entry), self.pretty, limits),
         }
     }
@@ -133,25 +141,25 @@ impl KvQuery {
 /// Returns the index of an empty list for a client that may not see everything. The index is that of a prefix without keys, and the
 /// response has the same mark in both cases. Otherwise they would reveal whether there are keys, and, prefix by prefix, the names of the
 /// keys.
-fn hidden(view: &View, guard: &Guard) -> Result<Index, ApiError> {
-    guard.hide();
+fn hidden_list_index(view: &View, guard: &Guard) -> Result<Index, ApiError> {
+    guard.mark_filtered();
     Ok(view.kv_get(b"")?.1)
 }
 
 /// The size of an entry's JSON without key and value.
 const ENTRY_BYTES: usize = 160;
 
-fn entries(entries: &[Entry<'_>], pretty: bool, limits: &LiveLimits) -> Result<Answer, ApiError> {
+fn entries(entries: &[Entry<'_>], pretty: bool, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
     let size: usize = entries.iter().map(|e| ENTRY_BYTES + e.key.len() + e.value.len().div_ceil(3) * 4).sum();
     let mut out = Vec::with_capacity(size + 2);
     json::list(&mut out, entries, json::entry);
-    Answer::json(out, pretty, limits)
+    QueryResponse::json(out, pretty, limits)
 }
 
-fn keys(keys: &[&[u8]], pretty: bool, limits: &LiveLimits) -> Result<Answer, ApiError> {
+fn keys(keys: &[&[u8]], pretty: bool, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
     let mut out = Vec::with_capacity(keys.iter().map(|key| key.len() + 3).sum::<usize>() + 2);
     json::list(&mut out, keys, |out, key| json::string(out, key));
-    Answer::json(out, pretty, limits)
+    QueryResponse::json(out, pretty, limits)
 }
 
 #[cfg(test)]
@@ -160,7 +168,7 @@ mod tests {
     use crate::http::HttpLimits;
 
     fn limits() -> LiveLimits {
-        LiveLimits::new(HttpLimits::none())
+        LiveLimits::new(HttpLimits::unlimited())
     }
 
     fn entry<'v>(key: &'v [u8], value: &'v [u8]) -> Entry<'v> {
@@ -175,13 +183,13 @@ mod tests {
         }
     }
 
-    fn text(answer: Result<Answer, ApiError>) -> String {
-        let Ok(Answer::Json(bytes)) = answer else { panic!("{answer:?} is not JSON") };
+    fn text(response: Result<QueryResponse, ApiError>) -> String {
+        let Ok(QueryResponse::Json(bytes)) = response else { panic!("{response:?} is not JSON") };
         String::from_utf8(bytes.to_vec()).unwrap()
     }
 
     #[test]
-    fn entries_have_consuls_members_in_consuls_order() {
+    fn entries_have_consuls_fields_in_consuls_order() {
         let locked = Entry { session: Some([0x11; 16]), ..entry(b"b", b"") };
         let expected = concat!(
             r#"[{"LockIndex":2,"Key":"a\u0026","Flags":3,"Value":"aGVsbG8=","CreateIndex":7,"ModifyIndex":9},"#,
@@ -192,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_type_of_the_api_reads_the_written_answer() {
+    fn the_response_deserializes_into_the_api_type() {
         let read: Vec<konsul_api::kv::KvEntry> =
             serde_json::from_str(&text(entries(&[entry(b"a", b"\xff\x00")], true, &limits()))).unwrap();
         assert_eq!((read[0].key.as_str(), read[0].value.as_slice(), read[0].modify_index), ("a", &b"\xff\x00"[..], 9));

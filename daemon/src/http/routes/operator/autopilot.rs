@@ -3,14 +3,14 @@
 use crate::cluster::audit::event;
 use crate::go_format::duration;
 use crate::go_format::json::{Kind, Value};
-use crate::go_format::object::{self, JsonType as _, Members, Nanos, Object, Place, Wrong};
-use crate::http::audited::{Attempt, changes};
+use crate::go_format::object::{self, FieldContext, FieldList, JsonError, JsonType as _, Nanos, Object};
+use crate::http::audited::{Attempt, describe_changes};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::headers::value;
 use crate::http::protocol::query::{self, parse_duration};
 use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder};
 use crate::http::routes::operator::raft::uuid;
 use crate::leader::{CONSUL_VERSION, Report, ServerReport};
 use crate::raft::{AutopilotConfig, Consensus, Consistency, RecordError, Status, StoredAutopilotConfig};
@@ -25,7 +25,7 @@ use std::time::Duration;
 
 pub(crate) const ROUTES: &[Route] = &[
     read("/v1/operator/autopilot/configuration", "Read the configuration of autopilot")
-        .reads(Reads::Consistency)
+        .reads(ReadParams::Consistency)
         .handler(Handler::Member(|context, request, _| Box::pin(configuration(context, request)))),
     RouteBuilder::write(Method::Put, "/v1/operator/autopilot/configuration", "Configure autopilot")
         .acl(Acl::Write(Resource::Operator))
@@ -48,18 +48,18 @@ const LIMIT: Limit = Limit { bytes_max: 64 * 1024, advice: "The body is the conf
 /// The most attempts of an unconditional write while other clients write as well.
 const TRIES: usize = 8;
 /// How often, and at which interval, a new leader is asked for its first report.
-const LOOKS: usize = 10;
-const LOOK: Duration = Duration::from_millis(100);
+const REPORT_POLLS_MAX: usize = 10;
+const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A server that is silent for a shorter time is never called dead, even if the configuration says so, because an election takes a second.
-const DEAD_AFTER_MIN: Duration = Duration::from_secs(2);
+const DEAD_THRESHOLD_MIN: Duration = Duration::from_secs(2);
 
 async fn configuration(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let view = context.requested_view(request.options).await?;
     let stored = context.cluster.consensus.membership().autopilot_config_in(&view)?;
-    Ok(request.serialized(&shown(&stored)))
+    Ok(request.respond_json(&to_api(&stored)))
 }
 
-fn shown(stored: &StoredAutopilotConfig) -> AutopilotConfiguration {
+fn to_api(stored: &StoredAutopilotConfig) -> AutopilotConfiguration {
     let StoredAutopilotConfig { config: policy, create_index, modify_index } = stored;
     let usual = AutopilotConfig::default().dead_server_after;
     let dead_after = policy.dead_server_after;
@@ -93,7 +93,7 @@ async fn configure(context: &Context, request: &ApiRequest<'_>, body: Upload) ->
         Ok(false) => attempt.end(&Err::<(), _>("it is no longer the one in `cas`")),
         Ok(true) | Err(_) => attempt.end(&written),
     }
-    Ok(request.serialized(&written?))
+    Ok(request.respond_json(&written?))
 }
 
 /// Writes the configuration. Returns false only if the condition `cas` fails.
@@ -105,7 +105,7 @@ async fn write(
 ) -> Result<bool, ApiError> {
     let plain = |stored: &StoredAutopilotConfig| {
         let of_any_time = StoredAutopilotConfig { create_index: 0, modify_index: 0, ..stored.clone() };
-        serde_json::to_value(shown(&of_any_time)).expect("strings and numbers are JSON")
+        serde_json::to_value(to_api(&of_any_time)).expect("strings and numbers are JSON")
     };
     for _ in 0..TRIES {
         // Read through the leader, because the state of this node may be older than the one that the client compares with.
@@ -115,7 +115,7 @@ async fn write(
             return Ok(false);
         }
         let after = StoredAutopilotConfig { config: policy.clone(), ..before.clone() };
-        attempt.was(changes(&plain(&before), &plain(&after)));
+        attempt.set_description(describe_changes(&plain(&before), &plain(&after)));
         if consensus.membership().set_autopilot_config(&before, policy).await.map_err(refused)? {
             return Ok(true);
         }
@@ -134,21 +134,21 @@ fn refused(error: RecordError) -> ApiError {
 impl Object<'_> for AutopilotConfig {
     const NAME: &'static str = "AutopilotConfiguration";
 
-    fn members(&mut self, list: &mut Members<'_>) {
+    fn fields(&mut self, list: &mut FieldList<'_>) {
         let about = "Whether dead servers lose their votes, and are removed after 72 hours.";
-        list.member("CleanupDeadServers", &mut self.cleanup_dead_servers, about);
+        list.field("CleanupDeadServers", &mut self.cleanup_dead_servers, about);
         let about = "A server that was silent for longer is not healthy.";
-        list.member_as::<Nanos, _>("LastContactThreshold", &mut self.last_contact_threshold, millis, about);
+        list.field_as::<Nanos, _>("LastContactThreshold", &mut self.last_contact_threshold, millis, about);
         let about = "A server that is further behind than this many entries is not healthy.";
-        list.member("MaxTrailingLogs", &mut self.max_trailing_logs, about);
-        list.member("MinQuorum", &mut self.min_quorum, "The minimum number of voters that a clean-up leaves.");
+        list.field("MaxTrailingLogs", &mut self.max_trailing_logs, about);
+        list.field("MinQuorum", &mut self.min_quorum, "The minimum number of voters that a clean-up leaves.");
         let about = "The time for which a new server must be healthy before it votes.";
-        list.member_as::<Nanos, _>("ServerStabilizationTime", &mut self.server_stabilization, millis, about);
+        list.field_as::<Nanos, _>("ServerStabilizationTime", &mut self.server_stabilization, millis, about);
         let about = "A server that was silent for this long is dead, until it returns. At least 2s.";
-        list.member_as::<Nanos, _>("DeadServerThreshold", &mut self.dead_server_after, millis, about);
-        list.member("RedundancyZoneTag", &mut self.redundancy_zone_tag, "Stored without effect.");
-        list.member("DisableUpgradeMigration", &mut self.disable_upgrade_migration, "Stored without effect.");
-        list.member("UpgradeVersionTag", &mut self.upgrade_version_tag, "Stored without effect.");
+        list.field_as::<Nanos, _>("DeadServerThreshold", &mut self.dead_server_after, millis, about);
+        list.field("RedundancyZoneTag", &mut self.redundancy_zone_tag, "Stored without effect.");
+        list.field("DisableUpgradeMigration", &mut self.disable_upgrade_migration, "Stored without effect.");
+        list.field("UpgradeVersionTag", &mut self.upgrade_version_tag, "Stored without effect.");
         // Clients send back the members that they have read.
         list.ignored::<u64>(&["CreateIndex", "ModifyIndex"]);
     }
@@ -156,7 +156,7 @@ impl Object<'_> for AutopilotConfig {
 
 fn parse(text: &[u8]) -> Result<AutopilotConfig, String> {
     let policy: AutopilotConfig = object::read(text).map_err(|wrong| wrong.to_string())?;
-    if policy.dead_server_after < DEAD_AFTER_MIN {
+    if policy.dead_server_after < DEAD_THRESHOLD_MIN {
         return Err(
             "DeadServerThreshold has to be at least 2s, because servers are without a leader during an election"
                 .to_owned(),
@@ -166,13 +166,14 @@ fn parse(text: &[u8]) -> Result<AutopilotConfig, String> {
 }
 
 /// Reads a duration, and truncates it to whole milliseconds.
-fn millis(value: Value<'_>, place: Place) -> Result<Duration, Wrong> {
+fn millis(value: Value<'_>, place: FieldContext) -> Result<Duration, JsonError> {
     let nanos = match value.kind() {
         Kind::String => parse_duration(&value.string().unwrap_or_default()),
         Kind::Number | Kind::Null | Kind::Object | Kind::Array | Kind::Bool => Some(Nanos::read(value, place)?.0),
     };
     let nanos = nanos.and_then(|nanos| u64::try_from(nanos).ok());
-    let wrong = || Wrong::invalid(value, format!("{} is not a duration; write it as \"200ms\" or \"10s\"", place.name));
+    let wrong =
+        || JsonError::invalid(value, format!("{} is not a duration; write it as \"200ms\" or \"10s\"", place.name));
     Ok(Duration::from_millis(nanos.ok_or_else(wrong)? / 1_000_000))
 }
 
@@ -182,11 +183,11 @@ async fn report(context: &Context) -> Result<(Status, Option<Report>), ApiError>
     consensus.permit(Consistency::Leader).await?;
     let mut report = consensus.membership().report().await;
     // A new leader has its first report within a second.
-    for _ in 0..LOOKS {
+    for _ in 0..REPORT_POLLS_MAX {
         if report.is_some() {
             break;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(REPORT_POLL_INTERVAL).await;
         report = consensus.membership().report().await;
     }
     let decode = |bytes: Bytes| Report::decode(&bytes).map_err(|e| ApiError::Unexpected { what: e.to_string() });
@@ -203,7 +204,7 @@ async fn health(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
             servers: Some(report.servers.iter().map(|server| server_health(&status, server)).collect()),
         },
     };
-    let mut response = request.serialized(&health);
+    let mut response = request.respond_json(&health);
     if !health.healthy {
         *response.status_mut() = status::UNHEALTHY;
         // As in Consul, which writes the status before it sets the content type.
@@ -249,7 +250,7 @@ async fn state(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         report.servers.iter().filter(move |server| chosen(server)).map(|server| uuid(&status, server.id))
     };
     let servers = report.servers.iter().map(|server| (uuid(&status, server.id), server_state(&status, server)));
-    Ok(request.serialized(&AutopilotState {
+    Ok(request.respond_json(&AutopilotState {
         healthy: report.is_healthy(),
         failure_tolerance: report.failure_tolerance(),
         optimistic_failure_tolerance: report.failure_tolerance(),
@@ -306,7 +307,7 @@ mod tests {
             upgrade_version_tag: "v".to_owned(),
         };
         assert_eq!(parse(text).as_ref(), Ok(&policy));
-        let shown = shown(&StoredAutopilotConfig { config: policy.clone(), create_index: 7, modify_index: 9 });
+        let shown = to_api(&StoredAutopilotConfig { config: policy.clone(), create_index: 7, modify_index: 9 });
         assert_eq!(parse(&serde_json::to_vec(&shown).unwrap()), Ok(policy), "a client may send back what it got");
     }
 
@@ -332,8 +333,8 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_are_consuls_and_nothing_of_ours_is_shown_with_them() {
-        let shown = shown(&StoredAutopilotConfig::default());
+    fn the_defaults_match_consul_and_have_no_extra_fields() {
+        let shown = to_api(&StoredAutopilotConfig::default());
         assert_eq!(shown, AutopilotConfiguration::default());
         assert!(!serde_json::to_string(&shown).unwrap().contains("DeadServerThreshold"));
     }

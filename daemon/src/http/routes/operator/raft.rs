@@ -5,7 +5,7 @@ use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::protocol::query::quoted;
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, Route, RouteBuilder};
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, ReadParams, Route, RouteBuilder};
 use crate::http::routes::cluster::membership;
 use crate::leader::Report;
 use crate::raft::{self, MembershipOp, MembershipRequest, node_uuid};
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/v1/operator/raft/configuration", "List the members, in Consul's format")
         .acl(Acl::Read(Resource::Operator))
-        .reads(Reads::Consistency)
+        .reads(ReadParams::Consistency)
         .params(&[DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(configuration(context, request)))),
     RouteBuilder::new(Method::Delete, "/v1/operator/raft/peer", "Remove a member permanently")
@@ -52,7 +52,7 @@ async fn configuration(context: &Context, request: &ApiRequest<'_>) -> ApiResult
         voter: member.voter,
         last_index: last_indexes.get(&member.peer.id).copied().unwrap_or(0),
     });
-    Ok(request.serialized(&RaftConfiguration { servers: servers.collect(), index: status.membership_index }))
+    Ok(request.respond_json(&RaftConfiguration { servers: servers.collect(), index: status.membership_index }))
 }
 
 /// Returns the last log index of each member. Only the leader knows them all; without a leader, a node knows only its own.
@@ -78,7 +78,7 @@ pub(crate) fn uuid(status: &raft::Status, node_id: u64) -> String {
 
 /// `DELETE …/peer`: removes a member by id or address. Unlike Consul, refuses a removal that would stop the cluster.
 async fn remove_peer(context: &Context, api_request: &ApiRequest<'_>) -> ApiResult {
-    let (what, wanted) = match (api_request.query.given("id"), api_request.query.given("address")) {
+    let (what, wanted) = match (api_request.query.non_empty("id"), api_request.query.non_empty("address")) {
         (Some(id), None) => ("id", id),
         (None, Some(address)) => ("address", address),
         (None, None) => {
@@ -92,7 +92,7 @@ async fn remove_peer(context: &Context, api_request: &ApiRequest<'_>) -> ApiResu
     };
     let status = context.cluster.consensus.status();
     let found = status.members.iter().find(|member| match what {
-        "id" => named(&status, member, wanted),
+        "id" => matches_id(&status, member, wanted),
         _ => member.peer.info.address().as_bytes() == wanted,
     });
     let Some(member) = found else {
@@ -100,28 +100,28 @@ async fn remove_peer(context: &Context, api_request: &ApiRequest<'_>) -> ApiResu
     };
     let node = member.peer.id.to_string();
     let request = MembershipRequest { op: MembershipOp::Remove, node, force: false };
-    let done = membership::bring_about(context, api_request, request).await;
+    let done = membership::apply_change(context, api_request, request).await;
     done.map_err(|error| ApiError::refused(error.to_string()))?;
-    Ok(headers::nothing())
+    Ok(headers::empty_ok())
 }
 
 /// Returns whether `wanted` is the UUID of this member, or its node id, which only Konsul accepts.
-fn named(status: &raft::Status, member: &raft::MemberStatus, wanted: &[u8]) -> bool {
+fn matches_id(status: &raft::Status, member: &raft::MemberStatus, wanted: &[u8]) -> bool {
     uuid(status, member.peer.id).as_bytes() == wanted || member.peer.id.to_string().as_bytes() == wanted
 }
 
 /// `POST …/transfer-leader[?id]`.
 async fn transfer_leader(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let to = match request.query.given("id") {
+    let to = match request.query.non_empty("id") {
         None => None,
         Some(id) => {
             let status = context.cluster.consensus.status();
-            let found = status.members.iter().find(|member| named(&status, member, id));
+            let found = status.members.iter().find(|member| matches_id(&status, member, id));
             let missing = || ApiError::refused(format!("id {} was not found in the Raft configuration", quoted(id)));
             Some(found.ok_or_else(missing)?.peer.id.to_string())
         }
     };
     let moved = audited::transfer(context, request, to.as_deref()).await;
     moved.map_err(|error| ApiError::refused(error.to_string()))?;
-    Ok(request.serialized(&TransferLeader { success: true }))
+    Ok(request.respond_json(&TransferLeader { success: true }))
 }

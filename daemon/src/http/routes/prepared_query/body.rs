@@ -1,6 +1,6 @@
 //! Prepared queries in the bodies of requests.
 
-use crate::go_format::object::{self, Members, Object};
+use crate::go_format::object::{self, FieldList, Object};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query::{parse_duration, quoted};
 use crate::prepared_query::template::{self, PREFIX_MATCH};
@@ -70,14 +70,14 @@ fn refusal(query: &PreparedQuery, datacenter: &str) -> Option<String> {
 impl Object<'_> for PreparedQuery {
     const NAME: &'static str = "PreparedQuery";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("ID", &mut self.id, "The id of the query that is updated.");
-        list.member("Name", &mut self.name, "Clients can use the name instead of the id.");
-        list.member("Session", &mut self.session, "Not supported; leave it out.");
-        list.member("Token", &mut self.token, "Its permissions apply. Default: those of the client.");
-        list.member("Template", &mut self.template, "Lets the query answer for other names as well.");
-        list.member("Service", &mut self.service, "The service and the filters for its instances.");
-        list.member("DNS", &mut self.dns, "Settings for answers by DNS.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("ID", &mut self.id, "The id of the query that is updated.");
+        list.field("Name", &mut self.name, "Clients can use the name instead of the id.");
+        list.field("Session", &mut self.session, "Not supported; leave it out.");
+        list.field("Token", &mut self.token, "Its permissions apply. Default: those of the client.");
+        list.field("Template", &mut self.template, "Lets the query answer for other names as well.");
+        list.field("Service", &mut self.service, "The service and the filters for its instances.");
+        list.field("DNS", &mut self.dns, "Settings for answers by DNS.");
         list.ignored::<u64>(&["CreateIndex", "ModifyIndex"]);
         list.require(&["Service"]);
     }
@@ -86,27 +86,27 @@ impl Object<'_> for PreparedQuery {
 impl Object<'_> for Template {
     const NAME: &'static str = "Template";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("Type", &mut self.kind, "`name_prefix_match`: answer for every name that begins with the query's.");
-        list.member("Regexp", &mut self.regexp, "Matched against the name. Its groups replace `${match(N)}`.");
-        list.member("RemoveEmptyTags", &mut self.remove_empty_tags, "Remove tags that became empty.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("Type", &mut self.kind, "`name_prefix_match`: answer for every name that begins with the query's.");
+        list.field("Regexp", &mut self.regexp, "Matched against the name. Its groups replace `${match(N)}`.");
+        list.field("RemoveEmptyTags", &mut self.remove_empty_tags, "Remove tags that became empty.");
     }
 }
 
 impl Object<'_> for ServiceQuery {
     const NAME: &'static str = "Service";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("Service", &mut self.service, "The name of the service.");
-        list.member("Failover", &mut self.failover, "Other datacenters to ask; there is only one.");
-        list.member("OnlyPassing", &mut self.only_passing, "Exclude instances with warnings.");
-        list.member("IgnoreCheckIDs", &mut self.ignore_check_ids, "The ids of checks that are ignored.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("Service", &mut self.service, "The name of the service.");
+        list.field("Failover", &mut self.failover, "Other datacenters to ask; there is only one.");
+        list.field("OnlyPassing", &mut self.only_passing, "Exclude instances with warnings.");
+        list.field("IgnoreCheckIDs", &mut self.ignore_check_ids, "The ids of checks that are ignored.");
         let about = "Instances on this host come first. `_agent`: the answering host; `_ip`: the host of the client.";
-        list.member("Near", &mut self.near, about);
-        list.member("Tags", &mut self.tags, "Tags that an instance must have, or with `!` must not have.");
-        list.member("NodeMeta", &mut self.node_meta, "Metadata that the instance's host must have.");
-        list.member("ServiceMeta", &mut self.service_meta, "Metadata that the instance must have.");
-        list.member("Connect", &mut self.connect, "Not supported; leave it out.");
+        list.field("Near", &mut self.near, about);
+        list.field("Tags", &mut self.tags, "Tags that an instance must have, or with `!` must not have.");
+        list.field("NodeMeta", &mut self.node_meta, "Metadata that the instance's host must have.");
+        list.field("ServiceMeta", &mut self.service_meta, "Metadata that the instance must have.");
+        list.field("Connect", &mut self.connect, "Not supported; leave it out.");
         list.unsupported(&["SamenessGroup", "Namespace", "Partition", "Peer"]);
         list.require(&["Service"]);
     }
@@ -115,9 +115,9 @@ impl Object<'_> for ServiceQuery {
 impl Object<'_> for Failover {
     const NAME: &'static str = "Failover";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("NearestN", &mut self.nearest_n, "The number of nearest datacenters to ask.");
-        list.member("Datacenters", &mut self.datacenters, "The datacenters to ask.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("NearestN", &mut self.nearest_n, "The number of nearest datacenters to ask.");
+        list.field("Datacenters", &mut self.datacenters, "The datacenters to ask.");
         list.unsupported(&["Targets", "SamenessGroup"]);
     }
 }
@@ -125,8 +125,8 @@ impl Object<'_> for Failover {
 impl Object<'_> for QueryDns {
     const NAME: &'static str = "DNS";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("TTL", &mut self.ttl, "The time for which a resolver may cache the answers.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("TTL", &mut self.ttl, "The time for which a resolver may cache the answers.");
     }
 }
 

@@ -1,18 +1,18 @@
 //! Executes prepared queries.
 
-use super::shown;
+use super::to_api;
 use crate::acl::{Caller, Guard};
 use crate::http::context::ApiRequest;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
 use crate::http::protocol::query::{parse_bool, quoted};
-use crate::http::read::query::{Answer, Large, Query, ReadResult};
-use crate::http::routes::catalog::checks::{each_checked, write_checked};
-use crate::http::routes::catalog::choice::vantage;
-use crate::http::routes::catalog::lookup::{Lookup, LookupQuery, ResponseWriter, Stop};
-use crate::prepared_query::near::{Near, Vantage};
-use crate::prepared_query::{finds, holder, resolved};
+use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
+use crate::http::routes::catalog::checks::{each_with_checks, write_with_checks};
+use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
+use crate::http::routes::catalog::selection::client_location;
+use crate::prepared_query::near::{ClientLocation, Near};
+use crate::prepared_query::{resolved, selects, token_holder};
 use crate::watch::Topic;
 use konsul_api::prepared_query::PreparedQuery;
 use konsul_state::{Index, Level, Resource, StateError, View, WatchKind};
@@ -26,7 +26,7 @@ pub(super) struct Execution {
     limit: usize,
     /// The host whose nearest instances come first. If it is empty, the query's own setting applies.
     near: String,
-    from: Vantage,
+    client_location: ClientLocation,
     datacenter: Box<str>,
     pretty: bool,
 }
@@ -38,22 +38,29 @@ impl Execution {
                 "connect is not supported, because Konsul has no service mesh; leave it out",
             ));
         }
-        let limit = match request.query.given("limit") {
+        let limit = match request.query.non_empty("limit") {
             None => 0,
             Some(text) => std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or_else(|| {
                 ApiError::refused(format!("Bad limit: strconv.Atoi: parsing {}: invalid syntax", quoted(text)))
             })?,
         };
         let (name, near) = (String::from_utf8_lossy(name).into_owned(), request.query.text("near"));
-        let from = vantage(request);
-        Ok(Execution { name, limit, near, from, datacenter: request.datacenter.into(), pretty: request.pretty() })
+        let from = client_location(request);
+        Ok(Execution {
+            name,
+            limit,
+            near,
+            client_location: from,
+            datacenter: request.datacenter.into(),
+            pretty: request.pretty(),
+        })
     }
 
-    fn found(&self, view: &View) -> Result<LookupQuery<Found>, ApiError> {
+    fn resolve(&self, view: &View) -> Result<LookupQuery<ResolvedQuery>, ApiError> {
         let query = resolved(&self.name, view)?;
         let near = if self.near.is_empty() { &query.service.near } else { &self.near };
-        let near = Near::of(near, &self.from);
-        let lookup = Found { query, near, limit: self.limit, datacenter: self.datacenter.clone() };
+        let near = Near::of(near, &self.client_location);
+        let lookup = ResolvedQuery { query, near, limit: self.limit, datacenter: self.datacenter.clone() };
         Ok(LookupQuery { lookup, pretty: self.pretty })
     }
 }
@@ -64,30 +71,36 @@ impl Query for Execution {
         tables.map(|table| Topic::prefix(table, b"")).into()
     }
 
-    fn asker(&self, client: Caller, view: &View) -> Caller {
+    fn effective_caller(&self, client: Caller, view: &View) -> Caller {
         // If the query cannot be resolved, the client gets an error regardless of its permissions.
-        resolved(&self.name, view).ok().and_then(|query| holder(&query)).unwrap_or(client)
+        resolved(&self.name, view).ok().and_then(|query| token_holder(&query)).unwrap_or(client)
     }
 
-    fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
-        self.found(view)?.look(view, guard, seen, limits)
+    fn read_inline(
+        &self,
+        view: &View,
+        guard: &Guard,
+        seen: u64,
+        limits: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError> {
+        self.resolve(view)?.read_inline(view, guard, seen, limits)
     }
 
-    fn large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<Large, ApiError> {
-        self.found(view)?.large(view, guard, limits)
+    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
+        self.resolve(view)?.read_large(view, guard, limits)
     }
 }
 
 /// The query as stored now.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Found {
+struct ResolvedQuery {
     query: PreparedQuery,
     near: Near,
     limit: usize,
     datacenter: Box<str>,
 }
 
-impl Lookup for Found {
+impl Lookup for ResolvedQuery {
     fn topics(&self) -> Vec<Topic> {
         Vec::new()
     }
@@ -96,15 +109,15 @@ impl Lookup for Found {
         Ok(view.service_index(&self.query.service.service)?.max(view.prepared_query_index()?))
     }
 
-    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
+    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         let service = &self.query.service;
         page.text("{\"Service\":");
         page.write(|out| json::string(out, service.service.as_bytes()))?;
         page.text(",\"Nodes\":[");
         let mut left = if self.limit == 0 { usize::MAX } else { self.limit };
-        each_checked(view, (&service.service, Some(&self.near)), page.rows_max(), |instance, checks| {
-            if finds(service, instance, checks) && guard.shows_instance(instance) {
-                page.element(None, None, |out| write_checked(out, instance, checks, &self.datacenter))?;
+        each_with_checks(view, (&service.service, Some(&self.near)), page.rows_max(), |instance, checks| {
+            if selects(service, instance, checks) && guard.shows_instance(instance) {
+                page.element(None, None, |out| write_with_checks(out, instance, checks, &self.datacenter))?;
                 left -= 1;
             }
             Ok(if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
@@ -132,13 +145,19 @@ impl Query for Explanation {
         vec![Topic::prefix(WatchKind::PreparedQueries, b"")]
     }
 
-    fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+    fn read_inline(
+        &self,
+        view: &View,
+        guard: &Guard,
+        seen: u64,
+        limits: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError> {
         let query = resolved(&self.name, view)?;
         guard.require(Resource::Query, query.name.as_bytes(), Level::Read)?;
-        let answer = serde_json::json!({
-            "Query": shown(query), "Index": 0, "LastContact": 0, "KnownLeader": true, "ConsistencyLevel": "leader",
+        let response = serde_json::json!({
+            "Query": to_api(query), "Index": 0, "LastContact": 0, "KnownLeader": true, "ConsistencyLevel": "leader",
         });
-        let encode = || Answer::serialized(&answer, self.pretty, limits);
+        let encode = || QueryResponse::serialized(&response, self.pretty, limits);
         ReadResult::of(view.prepared_query_index()?, seen, encode).map(Some)
     }
 }

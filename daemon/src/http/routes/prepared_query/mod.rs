@@ -8,13 +8,13 @@ mod execute;
 use crate::acl::Guard;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::limits::LiveLimits;
+use crate::http::permissions;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::protocol::upload::{self, Upload};
-use crate::http::read::query::{Answer, Large, Query, ReadResult};
-use crate::http::rights;
+use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
 use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, RequestBody, Route, RouteBuilder};
-use crate::http::routes::catalog::choice::NEAR;
+use crate::http::routes::catalog::selection::NEAR;
 use crate::prepared_query::{self, QueryError, stored};
 use crate::telemetry::chain;
 use crate::watch::Topic;
@@ -27,51 +27,51 @@ use uuid::Uuid;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::catalog(
-        ONE,
+        ITEM_PATH,
         "Read a query; `/execute` after its name or id runs it, `/explain` shows it after replacements",
     )
     .acl(Acl::Read(Resource::Query))
     .params(&[QUERY, LIMIT, CONNECT, NEAR, DC, PRETTY])
     .handler(Handler::Query(read)),
-    RouteBuilder::catalog(ALL, "List the prepared queries")
+    RouteBuilder::catalog(LIST_PATH, "List the prepared queries")
         .acl(Acl::Read(Resource::Query))
         .params(&[DC, PRETTY])
-        .handler(Handler::Query(|request| Ok(Arc::new(Stored { id: None, pretty: request.pretty() })))),
-    RouteBuilder::write(Method::Post, ALL, "Create a query")
+        .handler(Handler::Query(|request| Ok(Arc::new(DefinitionQuery { id: None, pretty: request.pretty() })))),
+    RouteBuilder::write(Method::Post, LIST_PATH, "Create a query")
         .acl(Acl::Write(Resource::Query))
         .params(&[DC, PRETTY])
         .body(RequestBody::json::<PreparedQuery>())
         .handler(Handler::Member(|context, request, body| Box::pin(create(context, request, body, Uuid::new_v4())))),
-    RouteBuilder::write(Method::Put, ONE, "Replace a query")
+    RouteBuilder::write(Method::Put, ITEM_PATH, "Replace a query")
         .acl(Acl::Write(Resource::Query))
         .params(&[QUERY, DC])
         .body(RequestBody::json::<PreparedQuery>())
         .handler(Handler::Member(|context, request, body| Box::pin(update(context, request, body)))),
-    RouteBuilder::write(Method::Delete, ONE, "Delete a query")
+    RouteBuilder::write(Method::Delete, ITEM_PATH, "Delete a query")
         .acl(Acl::Write(Resource::Query))
         .params(&[QUERY, DC])
         .handler(Handler::Member(|context, request, _| Box::pin(delete(context, request)))),
 ];
 
-const ALL: &str = "/v1/query";
-const ONE: &str = "/v1/query/{query}";
+const LIST_PATH: &str = "/v1/query";
+const ITEM_PATH: &str = "/v1/query/{query}";
 const QUERY: Param = Param::new("query", "The id of the query; its name also works to run or explain it.");
 const LIMIT: Param = Param::new("limit", "Maximum number of instances in the response; 0: all.");
 const CONNECT: Param = Param::new("connect", "`true` is refused, because Konsul has no service mesh.");
 
 fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let pretty = request.pretty();
-    if let Some(name) = request.rest.strip_suffix(b"/execute") {
+    if let Some(name) = request.path_suffix.strip_suffix(b"/execute") {
         return Ok(Arc::new(Execution::of(request, name)?));
     }
-    if let Some(name) = request.rest.strip_suffix(b"/explain") {
+    if let Some(name) = request.path_suffix.strip_suffix(b"/explain") {
         return Ok(Arc::new(Explanation { name: String::from_utf8_lossy(name).into_owned(), pretty }));
     }
-    Ok(Arc::new(Stored { id: Some(id_in(request.rest, "")?), pretty }))
+    Ok(Arc::new(DefinitionQuery { id: Some(parse_id(request.path_suffix, "")?), pretty }))
 }
 
 /// Parses the id in a path. `before` is the text that Consul puts before its error.
-fn id_in(text: &[u8], before: &str) -> Result<[u8; 16], ApiError> {
+fn parse_id(text: &[u8], before: &str) -> Result<[u8; 16], ApiError> {
     let wrong = |why: &str| ApiError::refused(format!("{before}failed prepared query lookup: index error: {why}"));
     if text.len() != uuid::fmt::Hyphenated::LENGTH {
         return Err(wrong("UUID must be 36 characters"));
@@ -85,7 +85,7 @@ const LOOKUP_FAILED: &str = "Prepared Query lookup failed: ";
 impl From<QueryError> for ApiError {
     fn from(error: QueryError) -> ApiError {
         match error {
-            QueryError::None => ApiError::absent(error.to_string()),
+            QueryError::NotFound => ApiError::not_found(error.to_string()),
             QueryError::Template(why) => ApiError::refused(why),
             QueryError::Damaged { .. } => ApiError::Unexpected { what: chain(&error) },
             QueryError::State(error) => error.into(),
@@ -97,7 +97,7 @@ impl From<QueryError> for ApiError {
 const HIDDEN: &str = "<hidden>";
 
 /// Parses a query that can be stored, and replaces its token by the token's hash.
-async fn wanted(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Result<PreparedQuery, ApiError> {
+async fn parse_body(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Result<PreparedQuery, ApiError> {
     let query = body::parse(&upload::read(body, context.txn_limit()).await?, request.datacenter)?;
     let token = match query.token.as_str() {
         "" => String::new(),
@@ -106,39 +106,39 @@ async fn wanted(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Re
             let text = "Invalid prepared query: Token is \"<hidden>\"; send the token itself, or leave it out";
             return Err(ApiError::refused(text));
         }
-        secret => prepared_query::token(rights::hash(secret.as_bytes())),
+        secret => prepared_query::token(permissions::hash(secret.as_bytes())),
     };
     Ok(PreparedQuery { token, ..query })
 }
 
 /// Converts a query to the form in which clients read it.
-fn shown(query: PreparedQuery) -> PreparedQuery {
+fn to_api(query: PreparedQuery) -> PreparedQuery {
     let token = if query.token.is_empty() { String::new() } else { HIDDEN.to_owned() };
     PreparedQuery { token, ..query }
 }
 
 pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload, id: Uuid) -> ApiResult {
-    let query = wanted(context, request, body).await?;
+    let query = parse_body(context, request, body).await?;
     if !query.id.is_empty() {
         return Err(ApiError::refused("ID must be empty when creating a new prepared query"));
     }
     let definition = body::definition(&query);
     let row = body::row(&query, id.into_bytes(), &definition);
     let may_create = |guard: &Guard, _: &View| may_write(guard, &query.name);
-    context.changes(request).propose(&PreparedQueryWrite::Create(row), may_create).await?;
-    Ok(request.serialized(&json!({ "ID": id.to_string() })))
+    context.client_proposer(request).propose(&PreparedQueryWrite::Create(row), may_create).await?;
+    Ok(request.respond_json(&json!({ "ID": id.to_string() })))
 }
 
 async fn update(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let query = wanted(context, request, body).await?;
-    let id = id_in(request.rest, LOOKUP_FAILED)?;
+    let query = parse_body(context, request, body).await?;
+    let id = parse_id(request.path_suffix, LOOKUP_FAILED)?;
     let definition = body::definition(&query);
     let write = PreparedQueryWrite::Update(body::row(&query, id, &definition));
     change(context, request, (id, &query.name), &write).await
 }
 
 async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let id = id_in(request.rest, LOOKUP_FAILED)?;
+    let id = parse_id(request.path_suffix, LOOKUP_FAILED)?;
     change(context, request, (id, ""), &PreparedQueryWrite::Delete { id }).await
 }
 
@@ -158,26 +158,26 @@ async fn change(
         let names = before.iter().map(|row| row.value.name).chain((!name.is_empty()).then_some(name));
         names.into_iter().try_for_each(|name| may_write(guard, name))
     };
-    if context.is_there(request, |view| Ok(view.prepared_query(id)?.is_some())).await?
-        && context.changes(request).propose(write, may_change).await?.outcome
+    if context.target_exists(request, |view| Ok(view.prepared_query(id)?.is_some())).await?
+        && context.client_proposer(request).propose(write, may_change).await?.outcome
     {
-        return Ok(headers::nothing());
+        return Ok(headers::empty_ok());
     }
     let id = Uuid::from_bytes(id);
     Err(ApiError::refused(format!("Cannot modify non-existent prepared query: '{id}'")))
 }
 
 /// Up to this number of queries, the threads that serve requests read them. Each query is JSON that is parsed and written again.
-const AT_ONCE_MAX: u64 = 100;
+const INLINE_QUERIES_MAX: u64 = 100;
 
 /// Reads one or all queries as they are stored.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Stored {
+struct DefinitionQuery {
     id: Option<[u8; 16]>,
     pretty: bool,
 }
 
-impl Query for Stored {
+impl Query for DefinitionQuery {
     fn topics(&self) -> Vec<Topic> {
         vec![match &self.id {
             Some(id) => Topic::key(WatchKind::PreparedQueries, id),
@@ -185,23 +185,29 @@ impl Query for Stored {
         }]
     }
 
-    fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
-        if self.id.is_none() && view.prepared_query_count()? > AT_ONCE_MAX {
+    fn read_inline(
+        &self,
+        view: &View,
+        guard: &Guard,
+        seen: u64,
+        limits: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError> {
+        if self.id.is_none() && view.prepared_query_count()? > INLINE_QUERIES_MAX {
             return Ok(None);
         }
         self.read(view, guard, seen, limits).map(Some)
     }
 
-    fn large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<Large, ApiError> {
-        self.read(view, guard, 0, limits).map(Large::Whole)
+    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
+        self.read(view, guard, 0, limits).map(LargeRead::Whole)
     }
 }
 
-impl Stored {
+impl DefinitionQuery {
     fn read(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<ReadResult, ApiError> {
         let (index, rows) = match self.id {
             Some(id) => {
-                let row = view.prepared_query(id)?.ok_or(QueryError::None)?;
+                let row = view.prepared_query(id)?.ok_or(QueryError::NotFound)?;
                 guard.require(Resource::Query, row.value.name.as_bytes(), Level::Read)?;
                 (row.modify_index, vec![row])
             }
@@ -209,8 +215,8 @@ impl Stored {
         };
         let encode = || {
             let rows = rows.iter().filter(|row| guard.shows_query(row.value.name));
-            let queries = rows.map(|row| stored(row).map(shown)).collect::<Result<Vec<_>, _>>()?;
-            Answer::serialized(&queries, self.pretty, limits)
+            let queries = rows.map(|row| stored(row).map(to_api)).collect::<Result<Vec<_>, _>>()?;
+            QueryResponse::serialized(&queries, self.pretty, limits)
         };
         ReadResult::of(index, seen, encode)
     }

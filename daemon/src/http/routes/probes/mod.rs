@@ -13,7 +13,7 @@ use konsul_api::number::to_u64;
 use std::time::Duration;
 
 /// An agent is ready if a server has answered it within this time.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const SERVER_CONTACT_AGE_MAX: Duration = Duration::from_secs(10);
 const STOPPING: &str = "this node is stopping";
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -30,11 +30,11 @@ pub(crate) const ROUTES: &[Route] = &[
 
 fn ready(node: NodeState<'_>, request: &ApiRequest<'_>) -> Response<Body> {
     match node {
-        NodeState::Waiting(waiting, _) => respond(request, &health(vec![waiting.why_no_member()])),
+        NodeState::Waiting(waiting, _) => respond(request, &health(vec![waiting.non_member_reason()])),
         NodeState::Member(context) => member_ready(context, request),
         NodeState::Agent(agent) => {
             let reasons = agent_not_ready(agent);
-            let warnings = agent.pending.described().into_iter().chain(agent.host.datacenter.misfit()).collect();
+            let warnings = agent.pending.summary().into_iter().chain(agent.host.datacenter.mismatch()).collect();
             let server = Some(agent.upstream.server().unwrap_or_default());
             respond(request, &Health { warnings, server, queued_changes: agent.pending.count(), ..health(reasons) })
         }
@@ -43,9 +43,12 @@ fn ready(node: NodeState<'_>, request: &ApiRequest<'_>) -> Response<Body> {
 
 /// Returns the reasons why an agent is not ready. It needs a server for nearly every request.
 fn agent_not_ready(agent: &AgentNode) -> Vec<String> {
-    let is_connected = agent.upstream.silence().is_some_and(|silence| silence <= SILENCE_MAX);
+    let is_connected = agent.upstream.silence().is_some_and(|silence| silence <= SERVER_CONTACT_AGE_MAX);
     let silent = || {
-        format!("no server with a leader and a current state has answered this host for {} s", SILENCE_MAX.as_secs())
+        format!(
+            "no server with a leader and a current state has answered this host for {} s",
+            SERVER_CONTACT_AGE_MAX.as_secs()
+        )
     };
     let stopping = agent.stop.is_cancelled().then(|| STOPPING.to_owned());
     (!is_connected).then(silent).into_iter().chain(stopping).collect()
@@ -59,7 +62,7 @@ fn member_ready(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
     }
     reasons.extend(context.cluster.certificates.not_ready());
     let mut warnings = context.cluster.certificates.warnings();
-    warnings.extend(context.cluster.pending.described());
+    warnings.extend(context.cluster.pending.summary());
     respond(request, &Health { warnings, queued_changes: context.cluster.pending.count(), ..health(reasons) })
 }
 
@@ -69,7 +72,7 @@ fn health(reasons: Vec<String>) -> Health {
 
 /// Returns 200, or 503 with the reasons.
 fn respond(request: &ApiRequest<'_>, health: &Health) -> Response<Body> {
-    let mut response = request.serialized(health);
+    let mut response = request.respond_json(health);
     if !health.ok {
         *response.status_mut() = status::NOT_READY;
     }
@@ -78,10 +81,10 @@ fn respond(request: &ApiRequest<'_>, health: &Health) -> Response<Body> {
 
 fn metrics(node: NodeState<'_>) -> ApiResult {
     if let NodeState::Member(context) = node {
-        context.renew_metrics();
+        context.update_metrics();
     }
     let host = node.host();
     host.metrics.http.buffer_bytes.set(to_u64(host.limits.reserved()));
-    let text = host.limits.count_metrics(host.metrics.encode().into_bytes())?;
-    Ok(headers::ok(value::OPENMETRICS, Body::Whole(text)))
+    let text = host.limits.reserve_metrics(host.metrics.encode().into_bytes())?;
+    Ok(headers::ok(value::OPENMETRICS, Body::Full(text)))
 }

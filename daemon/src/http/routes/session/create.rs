@@ -2,7 +2,7 @@
 
 use crate::go_format::duration;
 use crate::go_format::json::{Kind, Value};
-use crate::go_format::object::{self, JsonType as _, Members, Nanos, Object, Place, Wrong, only_default};
+use crate::go_format::object::{self, FieldContext, FieldList, JsonError, JsonType as _, Nanos, Object, only_default};
 use konsul_state::{Behavior, SERF_HEALTH, Session};
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ const SECOND: i64 = 1_000_000_000;
 const LOCK_DELAY_DEFAULT: Nanos = Nanos(15 * SECOND);
 /// A numeric lock delay is in seconds up to this value, and in nanoseconds beyond it.
 const LOCK_DELAY_SECONDS_MAX: i64 = 1_000;
-const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
+const SESSION_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A session as described by the body of a request.
 #[derive(Debug, PartialEq, Eq)]
@@ -51,10 +51,10 @@ impl Object<'_> for NewSession {
     const NAME: &'static str = "Session";
     const IGNORES_UNKNOWN: bool = true;
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("Name", &mut self.name, "A name for operators.");
-        list.member("Node", &mut self.node, "The host that the session belongs to. Default: the answering host.");
-        list.member(
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("Name", &mut self.name, "A name for operators.");
+        list.field("Node", &mut self.node, "The host that the session belongs to. Default: the answering host.");
+        list.field(
             "TTL",
             &mut self.ttl,
             "The session ends if it is not renewed for twice this time, from `cluster.session_ttl_min` (10s) to 24h.",
@@ -62,11 +62,11 @@ impl Object<'_> for NewSession {
         let about = "What happens to the keys that the session holds when it ends. Default: release.";
         list.one_of("Behavior", &mut self.behavior, &["release", "delete"], about);
         let about = "The time after its end for which no session can lock these keys. Default: 15s; at most 60s.";
-        list.member_as::<Nanos, _>("LockDelay", &mut self.lock_delay, lock_delay, about);
+        list.field_as::<Nanos, _>("LockDelay", &mut self.lock_delay, lock_delay, about);
         let about = "The session ends if one of these checks of the host is critical. Default: `serfHealth`.";
-        list.member("NodeChecks", &mut self.node_checks, about);
-        list.member("ServiceChecks", &mut self.service_checks, "The same for checks of services on the host.");
-        list.member("Checks", &mut self.checks, "The same as `NodeChecks`, for older clients.");
+        list.field("NodeChecks", &mut self.node_checks, about);
+        list.field("ServiceChecks", &mut self.service_checks, "The same for checks of services on the host.");
+        list.field("Checks", &mut self.checks, "The same as `NodeChecks`, for older clients.");
         list.scope();
     }
 }
@@ -75,24 +75,24 @@ impl Object<'_> for ServiceCheck {
     const NAME: &'static str = "ServiceCheck";
     const IGNORES_UNKNOWN: bool = true;
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("ID", &mut self.id, "The id of the check.");
-        list.member_as::<String, _>("Namespace", &mut self.namespace, only_default, "There is only `default`.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("ID", &mut self.id, "The id of the check.");
+        list.field_as::<String, _>("Namespace", &mut self.namespace, only_default, "There is only `default`.");
     }
 }
 
 impl NewSession {
     /// Parses the body. `own_node` is the host of the session if the body names none. Unknown fields are ignored, as in Consul.
-    pub(super) fn parse(body: &[u8], own_node: &str) -> Result<NewSession, Wrong> {
+    pub(super) fn parse(body: &[u8], own_node: &str) -> Result<NewSession, JsonError> {
         let mut session = if body.is_empty() { NewSession::default() } else { object::read(body)? };
         session.node.get_or_insert_with(|| own_node.to_owned());
-        session.settle_checks();
+        session.normalize_checks();
         Ok(session)
     }
 
     /// Settles the two fields for checks, which both have a default. If the older `Checks` is empty, the session has no host checks. If it
     /// has only its default, or if `NodeChecks` is empty, `NodeChecks` applies.
-    fn settle_checks(&mut self) {
+    fn normalize_checks(&mut self) {
         if self.checks.is_empty() {
             self.node_checks.clear();
         } else if self.checks == [SERF_HEALTH] || self.node_checks.is_empty() {
@@ -106,7 +106,7 @@ impl NewSession {
     }
 
     /// Returns the session to propose, or Consul's error text if the request is invalid.
-    pub(super) fn checked(&self, id: [u8; 16], ttl_min: Duration) -> Result<Session<'_>, String> {
+    pub(super) fn validate(&self, id: [u8; 16], ttl_min: Duration) -> Result<Session<'_>, String> {
         if self.node().is_empty() {
             return Err("Must provide Node".to_owned());
         }
@@ -144,15 +144,15 @@ fn ttl_ms(text: &str, min: Duration) -> Result<u64, String> {
     }
     let ttl_ns = duration::parse(text).map_err(|why| format!("Session TTL '{text}' invalid: {why}"))?;
     let ttl = u64::try_from(ttl_ns).ok().map(Duration::from_nanos);
-    if ttl_ns != 0 && !ttl.is_some_and(|ttl| (min..=TTL_MAX).contains(&ttl)) {
-        let (min, max) = (duration::text(min), duration::text(TTL_MAX));
+    if ttl_ns != 0 && !ttl.is_some_and(|ttl| (min..=SESSION_TTL_MAX).contains(&ttl)) {
+        let (min, max) = (duration::text(min), duration::text(SESSION_TTL_MAX));
         return Err(format!("Invalid Session TTL '{ttl_ns}', must be between [{min}={max}]"));
     }
     Ok(konsul_api::time::millis(ttl.unwrap_or_default()))
 }
 
 /// Reads a lock delay. A number is in seconds if it is small, and in nanoseconds otherwise.
-fn lock_delay(value: Value<'_>, place: Place) -> Result<Nanos, Wrong> {
+fn lock_delay(value: Value<'_>, place: FieldContext) -> Result<Nanos, JsonError> {
     let delay = Nanos::read(value, place)?;
     let is_seconds = value.kind() == Kind::Number && (0..LOCK_DELAY_SECONDS_MAX).contains(&delay.0);
     Ok(if is_seconds { Nanos(delay.0 * SECOND) } else { delay })
@@ -169,7 +169,7 @@ mod tests {
     }
 
     fn refused(body: &str) -> String {
-        parsed(body).checked([1; 16], TTL_MIN).unwrap_err()
+        parsed(body).validate([1; 16], TTL_MIN).unwrap_err()
     }
 
     #[test]
@@ -177,7 +177,7 @@ mod tests {
         let nothing = r#"{"Name":null,"Node":null,"LockDelay":null,"TTL":null,"ServiceChecks":null}"#;
         for body in ["", "null", "{}", r#"{"Unknown":1}"#, nothing] {
             let session = parsed(body);
-            let checked = session.checked([1; 16], TTL_MIN).unwrap();
+            let checked = session.validate([1; 16], TTL_MIN).unwrap();
             assert_eq!((checked.node, checked.lock_delay_ns, checked.ttl_ms), ("n1", 15_000_000_000, 0), "{body}");
             assert_eq!((checked.checks.len(), checked.node_checks), (0, vec!["serfHealth"]), "{body}");
             assert_eq!((checked.behavior, checked.service_checks), (Behavior::Release, None), "{body}");
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn either_member_for_checks_can_be_emptied() {
+    fn either_field_for_checks_can_be_emptied() {
         let table = [
             (r#"{"Checks":[]}"#, "[] []"),
             (r#"{"NodeChecks":[]}"#, "[] []"),
@@ -209,7 +209,7 @@ mod tests {
         let table = [("\"5s\"", 5_000_000_000), ("20", 20_000_000_000), ("20000000000", 20_000_000_000)];
         for (given, expected) in table.into_iter().chain([("\"0s\"", 0), ("\"-1s\"", 0), ("null", 15_000_000_000)]) {
             assert_eq!(
-                parsed(&format!(r#"{{"LockDelay":{given}}}"#)).checked([1; 16], TTL_MIN).unwrap().lock_delay_ns,
+                parsed(&format!(r#"{{"LockDelay":{given}}}"#)).validate([1; 16], TTL_MIN).unwrap().lock_delay_ns,
                 expected,
                 "{given}"
             );
@@ -231,7 +231,7 @@ mod tests {
         for (body, expected) in table {
             assert_eq!(refused(body), expected, "{body}");
         }
-        let ttl = |text: &str| parsed(&format!(r#"{{"TTL":"{text}"}}"#)).checked([1; 16], TTL_MIN).unwrap().ttl_ms;
+        let ttl = |text: &str| parsed(&format!(r#"{{"TTL":"{text}"}}"#)).validate([1; 16], TTL_MIN).unwrap().ttl_ms;
         assert_eq!((ttl("0s"), ttl("10s"), ttl("24h"), ttl("1m30s")), (0, 10_000, 86_400_000, 90_000));
         let broken = NewSession::parse(b"{bad", "n1").unwrap_err().to_string();
         assert_eq!(broken, "invalid character 'b' looking for beginning of object key string");

@@ -19,7 +19,7 @@ pub(crate) fn parse(text: &[u8]) -> Result<[u8; 16], String> {
 }
 
 /// Returns the session that acquires or releases a lock.
-pub(crate) fn of_lock(text: &[u8], acquire: bool) -> Result<[u8; 16], String> {
+pub(crate) fn parse_for_lock(text: &[u8], acquire: bool) -> Result<[u8; 16], String> {
     if text.is_empty() {
         return Err("missing session".to_owned());
     }
@@ -46,8 +46,8 @@ mod tests {
         assert!(parse(b"not-a-uuid").unwrap_err().ends_with("index error: UUID must be 36 characters"));
         assert_eq!(parse(&[b'1'; 36]), Ok(NO_SESSION));
         assert!(parse(&[b'x'; 36]).unwrap_err().ends_with("index error: Invalid UUID"));
-        assert_eq!(of_lock(b"", false), Err("missing session".to_owned()));
-        assert_eq!(of_lock(b"x", false), Ok(NO_SESSION));
-        assert!(of_lock(b"x", true).is_err());
+        assert_eq!(parse_for_lock(b"", false), Err("missing session".to_owned()));
+        assert_eq!(parse_for_lock(b"x", false), Ok(NO_SESSION));
+        assert!(parse_for_lock(b"x", true).is_err());
     }
 }

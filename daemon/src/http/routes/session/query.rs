@@ -2,33 +2,33 @@
 
 use super::id;
 use crate::acl::Guard;
-use crate::http::routes::catalog::lookup::{Lookup, ResponseWriter, Stop};
+use crate::http::routes::catalog::lookup::{Lookup, LookupError, ResponseWriter};
 use crate::watch::Topic;
 use konsul_api::session::{ServiceCheck, Session};
 use konsul_state::{Index, Row, StateError, View, WatchKind};
 
 /// A read of sessions.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub(super) enum Which {
+pub(super) enum SessionLookup {
     One([u8; 16]),
     OfNode(Box<str>),
     All,
     /// The id in the request is invalid. Contains Consul's error text.
-    None(Box<str>),
+    InvalidId(Box<str>),
 }
 
-impl Lookup for Which {
+impl Lookup for SessionLookup {
     fn topics(&self) -> Vec<Topic> {
         match self {
-            Which::One(id) => vec![Topic::key(WatchKind::Sessions, id)],
-            Which::OfNode(_) | Which::All => vec![Topic::prefix(WatchKind::Sessions, b"")],
-            Which::None(_) => Vec::new(),
+            SessionLookup::One(id) => vec![Topic::key(WatchKind::Sessions, id)],
+            SessionLookup::OfNode(_) | SessionLookup::All => vec![Topic::prefix(WatchKind::Sessions, b"")],
+            SessionLookup::InvalidId(_) => Vec::new(),
         }
     }
 
     /// A session never changes, so a client that waits for one is only woken when it ends.
     fn index(&self, view: &View) -> Result<Index, StateError> {
-        if let Which::One(id) = self
+        if let SessionLookup::One(id) = self
             && let Some(session) = view.session(*id)?
         {
             return Ok(session.modify_index);
@@ -36,25 +36,25 @@ impl Lookup for Which {
         view.session_index()
     }
 
-    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
+    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         let sessions = match self {
-            Which::One(id) => view.session(*id)?.into_iter().collect(),
-            Which::None(why) => return Err(Stop::Refused(why.clone())),
-            Which::OfNode(_) | Which::All => {
-                page.expect(view.session_count()?)?;
-                if let Which::OfNode(node) = self { view.sessions_of_node(node)? } else { view.sessions()? }
+            SessionLookup::One(id) => view.session(*id)?.into_iter().collect(),
+            SessionLookup::InvalidId(why) => return Err(LookupError::Refused(why.clone())),
+            SessionLookup::OfNode(_) | SessionLookup::All => {
+                page.check_row_count(view.session_count()?)?;
+                if let SessionLookup::OfNode(node) = self { view.sessions_of_node(node)? } else { view.sessions()? }
             }
         };
         page.text("[");
         let mut shown_ones = sessions.iter().filter(|row| guard.shows_session_on(row.value.node));
-        shown_ones.try_for_each(|row| page.serialized(&shown(row)))?;
+        shown_ones.try_for_each(|row| page.serialized(&to_api(row)))?;
         page.text("]");
         Ok(())
     }
 }
 
 /// Converts a session to the form in which clients read it.
-pub(super) fn shown(row: &Row<konsul_state::Session<'_>>) -> Session {
+pub(super) fn to_api(row: &Row<konsul_state::Session<'_>>) -> Session {
     let session = &row.value;
     let owned = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
     let of_service =

@@ -3,8 +3,8 @@
 //! Saving streams one view of the state. Restoring verifies the whole archive before the first change, stages the entries through the
 //! log, and replaces the old ones at once, so no reader ever sees a partial restore.
 
-use crate::backup::consul::container::{self, ArchiveError, Configuration, Limits, Meta, Server, Verified};
-use crate::backup::consul::state_file::{StateReader, StateWriter, Written};
+use crate::backup::consul::container::{self, ArchiveError, Configuration, Limits, Meta, Server, VerifiedState};
+use crate::backup::consul::state_file::{FileSummary, StateReader, StateWriter};
 use crate::backup::{self, Chunker};
 use crate::cluster::audit::event;
 use crate::durable::unnamed_file;
@@ -14,7 +14,7 @@ use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, value};
 use crate::http::protocol::upload::{Limit, Upload};
-use crate::http::route::{Acl, DC, Handler, Method, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::route::{Acl, DC, Handler, Method, ReadParams, RequestBody, Route, RouteBuilder};
 use crate::http::routes::snapshot::work_file::failed;
 use crate::raft::{Consensus, Status};
 use crate::telemetry::chain;
@@ -32,7 +32,7 @@ use tokio_util::task::TaskTracker;
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/v1/snapshot", "Save the whole state in Consul's format")
         .acl(Acl::Management)
-        .reads(Reads::Consistency)
+        .reads(ReadParams::Consistency)
         .params(&[DC])
         .handler(Handler::Member(|context, request, _| Box::pin(save(context, request)))),
     RouteBuilder::write(Method::Put, "/v1/snapshot", "Replace all keys by those of an archive in Consul's format")
@@ -63,11 +63,11 @@ async fn save(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let meta = meta(&context.cluster.consensus.status(), index, written);
     let body = streamed(&context.tasks, move |out| container::pack(&meta, state, written, out));
     let mut response = headers::ok(value::GZIP_FILE, body);
-    headers::read_meta(response.headers_mut(), index, context.contact());
+    headers::add_query_meta(response.headers_mut(), index, context.leader_contact());
     Ok(response)
 }
 
-fn spool(view: &View, dir: &Path) -> Result<(File, Written), ApiError> {
+fn spool(view: &View, dir: &Path) -> Result<(File, FileSummary), ApiError> {
     let file = unnamed_file(dir).map_err(failed("make a temporary file", dir))?;
     let failed = || failed("write a temporary file", dir);
     let mut writer = StateWriter::start(BufWriter::with_capacity(CHUNK_BYTES, &file)).map_err(failed())?;
@@ -76,7 +76,7 @@ fn spool(view: &View, dir: &Path) -> Result<(File, Written), ApiError> {
     Ok((file, written))
 }
 
-fn meta(status: &Status, index: Index, written: Written) -> Meta {
+fn meta(status: &Status, index: Index, written: FileSummary) -> Meta {
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let servers = status.members.iter().map(|member| Server {
         suffrage: if member.voter { 0 } else { 1 },
@@ -136,7 +136,7 @@ impl Write for ChunkWriter {
 
 /// `PUT`: restores a snapshot.
 async fn restore(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let limits = context.host.limits.hold();
+    let limits = context.host.limits.current_owned();
     let dir = context.host.work_dir.clone();
     let archive = receive(body, &dir, limits.restore_bytes_max).await?;
     let limits = Limits { state_bytes_max: limits.restore_bytes_max, value_bytes_max: limits.value_bytes_max };
@@ -152,7 +152,7 @@ async fn restore(context: &Context, request: &ApiRequest<'_>, body: Upload) -> A
         replaced
     });
     restoring.await??;
-    Ok(headers::nothing())
+    Ok(headers::empty_ok())
 }
 
 /// Returns the whole chain of causes as one text, with the status 500, as Consul does.
@@ -179,7 +179,7 @@ pub(crate) async fn receive(mut body: Upload, dir: &Path, bytes_max: u64) -> Res
 }
 
 /// Replaces all data by the verified entries.
-async fn replace(consensus: Consensus, tasks: TaskTracker, verified: Verified) -> Result<(), ApiError> {
+async fn replace(consensus: Consensus, tasks: TaskTracker, verified: VerifiedState) -> Result<(), ApiError> {
     let (entries, origin) = (verified.records, verified.origin);
     let reader = verified.reader().map_err(|error| refused(&error))?;
     let (chunker, chunks) = Chunker::channel();

@@ -1,6 +1,6 @@
 //! `/v1/cluster/log`: the committed log in segments, which are stored beside the archives.
 
-use crate::backup::{Lineage, make_segment};
+use crate::backup::{Lineage, create_segment};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -16,21 +16,22 @@ use tokio::time::{Instant, sleep, timeout};
 pub(crate) const ROUTES: &[Route] =
     &[RouteBuilder::cluster(Method::Get, "/v1/cluster/log", "Read the next log segment; waits for new entries")
         .acl(Acl::Management)
-        .params(&[AFTER, EPOCH, PREVIOUS, KEPT, EVERY])
+        .params(&[AFTER, EPOCH, PREVIOUS, ARCHIVED_INDEX, SEGMENT_INTERVAL])
         .handler(Handler::Member(|context, request, _| Box::pin(segment(context, request))))];
 
 const AFTER: Param = Param::new("after", "The last log entry that the client already has.");
 const EPOCH: Param = Param::new("epoch", "The recovery epoch of the cluster at that entry.");
 const PREVIOUS: Param = Param::new("previous", "The id of the segment before this one.");
-const KEPT: Param = Param::new("kept", "The last log entry that is stored with the backups, for the metrics.");
-const EVERY: Param = Param::new("every", "A segment is closed after this time. Default: 10s.");
+const ARCHIVED_INDEX: Param =
+    Param::new("kept", "The last log entry that is stored with the backups, for the metrics.");
+const SEGMENT_INTERVAL: Param = Param::new("every", "A segment is closed after this time. Default: 10s.");
 
 /// The size at which a segment is closed, regardless of its age.
 const SEGMENT_BYTES: usize = 4 << 20;
-const EVERY_MAX: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(250);
+const SEGMENT_INTERVAL_MAX: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-fn weight(entry: &Entry) -> usize {
+fn entry_bytes(entry: &Entry) -> usize {
     if let EntryPayload::Normal(proposal) = &entry.payload { proposal.0.len() } else { 0 }
 }
 
@@ -38,7 +39,7 @@ async fn segment(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let after = request.query.uint("after")?.unwrap_or(0);
     let every = request.query.first("every").map_or(Some(10_000_000_000), parse_duration);
     let every = every.and_then(|nanos| u64::try_from(nanos).ok()).map(Duration::from_nanos);
-    let every = every.filter(|every| *every <= EVERY_MAX);
+    let every = every.filter(|every| *every <= SEGMENT_INTERVAL_MAX);
     let every = every.ok_or_else(|| ApiError::bad_request("every: a duration up to 60s, as in 10s"))?;
     let previous = match request.query.first("previous").unwrap_or_default() {
         b"" => [0; 32],
@@ -47,8 +48,8 @@ async fn segment(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
             id.ok_or_else(|| ApiError::bad_request("previous: 64 hex digits, the id of a segment"))?.0
         }
     };
-    if let Some(kept) = request.query.uint("kept")?.filter(|kept| *kept > 0) {
-        tell(context, kept).await?;
+    if let Some(archived) = request.query.uint("kept")?.filter(|archived| *archived > 0) {
+        update_lag_metric(context, archived).await?;
     }
     let consensus = &context.cluster.consensus;
     let identity = consensus.identity();
@@ -60,7 +61,7 @@ async fn segment(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     }
     // Entries that the recovery has lost may be in earlier segments.
     if request.query.uint("epoch")?.is_some_and(|epoch| epoch != u64::from(identity.epoch)) {
-        return Err(ApiError::absent("the cluster was recovered after this entry; save an archive"));
+        return Err(ApiError::not_found("the cluster was recovered after this entry; save an archive"));
     }
     // Writes of keys are answered before the state is committed, and the segment ends where the state does.
     consensus.watches().until_acked_applied().await;
@@ -74,11 +75,11 @@ async fn segment(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     }
     let entries = collect(context, after, every).await?;
     let lineage = Lineage { cluster_id: identity.cluster_id, epoch: identity.epoch, previous };
-    let made = context.tasks.spawn_blocking(move || make_segment(lineage, &entries));
+    let made = context.tasks.spawn_blocking(move || create_segment(lineage, &entries));
     let (file, facts) = made.await?.map_err(|error| ApiError::refused(format!("pack the log: {error}")))?;
     let mut response = headers::ok(value::OCTETS, Body::from(file));
-    let told = serde_json::to_string(&facts).expect("strings and numbers are JSON");
-    response.headers_mut().insert(name::SEGMENT, headers::text_value(&told));
+    let reported = serde_json::to_string(&facts).expect("strings and numbers are JSON");
+    response.headers_mut().insert(name::SEGMENT, headers::text_value(&reported));
     Ok(response)
 }
 
@@ -94,29 +95,29 @@ async fn collect(context: &Context, after: u64, every: Duration) -> Result<Vec<E
     loop {
         // Entries that were read are kept, because the log is busy enough with the writes of clients.
         let last = entries.last().map_or(after, |entry| entry.log_id.index);
-        let gone = || ApiError::absent(format!("log entry {} was removed; save an archive", last + 1));
+        let gone = || ApiError::not_found(format!("log entry {} was removed; save an archive", last + 1));
         let more = read(context, last, SEGMENT_BYTES).await?.ok_or_else(gone)?;
-        bytes += more.iter().map(weight).sum::<usize>();
+        bytes += more.iter().map(entry_bytes).sum::<usize>();
         entries.extend(more);
         let is_large = bytes >= SEGMENT_BYTES / 2;
         if is_large || began.elapsed() >= every || context.stop.is_cancelled() {
             return Ok(entries);
         }
         tokio::select! {
-            () = sleep(LOOK.min(every)) => {}
+            () = sleep(POLL_INTERVAL.min(every)) => {}
             () = context.stop.cancelled() => {}
         }
     }
 }
 
 /// Updates the metric with the time since which entries have not been stored in a segment.
-async fn tell(context: &Context, kept: u64) -> Result<(), ApiError> {
-    let first = read(context, kept, 1).await?.unwrap_or_default();
+async fn update_lag_metric(context: &Context, archived: u64) -> Result<(), ApiError> {
+    let first = read(context, archived, 1).await?.unwrap_or_default();
     let command = first.first().and_then(|entry| match &entry.payload {
         EntryPayload::Normal(proposal) => times_of(&proposal.0),
         EntryPayload::Blank | EntryPayload::Membership(_) => None,
     });
     let since_ms = command.map_or_else(|| context.host.clock.wall().as_millis(), |times| times.wall_ms);
-    context.host.metrics.backup.log_kept(kept, since_ms);
+    context.host.metrics.backup.record_archived_log(archived, since_ms);
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The operations of a transaction on hosts, services and checks.
 
-use crate::go_format::object::{Members, Object};
+use crate::go_format::object::{FieldList, Object};
 use crate::http::protocol::query::quoted;
 use crate::http::routes::catalog::body::{CheckBody, NodeBody, ServiceBody};
 use konsul_state::{CatalogOp, CatalogRow, CatalogVerb, TxnOp};
@@ -20,7 +20,7 @@ enum RowBody {
 }
 
 impl RowBody {
-    fn word(&self) -> &'static str {
+    fn kind_name(&self) -> &'static str {
         match self {
             RowBody::Node(_) => NodeBody::NAME,
             RowBody::Service { .. } => ServiceBody::NAME,
@@ -31,41 +31,41 @@ impl RowBody {
 
 /// The JSON of an operation. The row is in a field with the name of its type.
 #[derive(Debug, Default)]
-pub(super) struct Received<R> {
+pub(super) struct OpBody<R> {
     verb: String,
     /// The host of a service.
     node: String,
     row: R,
 }
 
-impl<'j, R: Object<'j>> Object<'j> for Received<R> {
+impl<'j, R: Object<'j>> Object<'j> for OpBody<R> {
     const NAME: &'static str = "TxnOp";
 
-    fn members(&mut self, list: &mut Members<'j>) {
+    fn fields(&mut self, list: &mut FieldList<'j>) {
         let verbs = ["get", "set", "cas", "delete", "delete-cas"];
         list.one_of("Verb", &mut self.verb, &verbs, "What the operation does.");
-        list.member(R::NAME, &mut self.row, "The object of the operation.");
+        list.field(R::NAME, &mut self.row, "The object of the operation.");
         if R::NAME == ServiceBody::NAME {
-            list.member("Node", &mut self.node, "The name of the service's host.");
+            list.field("Node", &mut self.node, "The name of the service's host.");
         }
         list.require(&["Verb", R::NAME]);
     }
 }
 
-impl From<Received<NodeBody>> for RowOp {
-    fn from(Received { verb, row, .. }: Received<NodeBody>) -> RowOp {
+impl From<OpBody<NodeBody>> for RowOp {
+    fn from(OpBody { verb, row, .. }: OpBody<NodeBody>) -> RowOp {
         RowOp { verb, row: RowBody::Node(row) }
     }
 }
 
-impl From<Received<ServiceBody>> for RowOp {
-    fn from(Received { verb, node, row }: Received<ServiceBody>) -> RowOp {
+impl From<OpBody<ServiceBody>> for RowOp {
+    fn from(OpBody { verb, node, row }: OpBody<ServiceBody>) -> RowOp {
         RowOp { verb, row: RowBody::Service { node, service: Box::new(row) } }
     }
 }
 
-impl From<Received<CheckBody>> for RowOp {
-    fn from(Received { verb, row, .. }: Received<CheckBody>) -> RowOp {
+impl From<OpBody<CheckBody>> for RowOp {
+    fn from(OpBody { verb, row, .. }: OpBody<CheckBody>) -> RowOp {
         RowOp { verb, row: RowBody::Check(Box::new(row)) }
     }
 }
@@ -86,7 +86,9 @@ impl RowOp {
     /// Returns the host that the operation reads, if the request has its id and no name.
     pub(super) fn node_read_by_id(&mut self) -> Option<&mut NodeBody> {
         match (self.verb.as_str(), &mut self.row) {
-            ("get", RowBody::Node(node)) if node.name.is_empty() && node.bad_id().is_none() && !node.id.is_empty() => {
+            ("get", RowBody::Node(node))
+                if node.name.is_empty() && node.id_error().is_none() && !node.id.is_empty() =>
+            {
                 Some(node)
             }
             _ => None,
@@ -102,7 +104,7 @@ impl RowOp {
     }
 
     /// Converts to the operation of the state machine. Returns an error if the operation is invalid regardless of the data.
-    pub(super) fn planned(&self) -> Result<TxnOp<'_>, String> {
+    pub(super) fn to_txn_op(&self) -> Result<TxnOp<'_>, String> {
         let index = self.modify_index();
         let verb = match self.verb.as_str() {
             "get" => CatalogVerb::Get,
@@ -110,7 +112,7 @@ impl RowOp {
             "cas" => CatalogVerb::Cas(index),
             "delete" => CatalogVerb::Delete,
             "delete-cas" => CatalogVerb::DeleteCas(index),
-            other => return Err(format!("unknown {} verb {}", self.row.word(), quoted(other.as_bytes()))),
+            other => return Err(format!("unknown {} verb {}", self.row.kind_name(), quoted(other.as_bytes()))),
         };
         if verb != CatalogVerb::Get {
             self.refusal().map_or(Ok(()), Err)?;
@@ -126,7 +128,7 @@ impl RowOp {
     fn refusal(&self) -> Option<String> {
         match &self.row {
             RowBody::Node(node) if node.name.is_empty() => Some("Must provide node".to_owned()),
-            RowBody::Node(node) => node.bad_id(),
+            RowBody::Node(node) => node.id_error(),
             RowBody::Service { service, .. } if service.name.is_empty() => {
                 Some("Must provide service name with ID".to_owned())
             }
@@ -146,9 +148,9 @@ mod tests {
     fn op<R>(text: &str) -> RowOp
     where
         R: for<'j> Object<'j>,
-        RowOp: From<Received<R>>,
+        RowOp: From<OpBody<R>>,
     {
-        object::read::<Received<R>>(text.as_bytes()).unwrap().into()
+        object::read::<OpBody<R>>(text.as_bytes()).unwrap().into()
     }
 
     #[test]
@@ -156,7 +158,7 @@ mod tests {
         let text = r#"{"Verb":"cas","Node":"n1","Service":{"Service":"web","ModifyIndex":7}}"#;
         let service = op::<ServiceBody>(text);
         let TxnOp::Catalog(CatalogOp { verb, row: CatalogRow::Service { node, service: row } }) =
-            service.planned().unwrap()
+            service.to_txn_op().unwrap()
         else {
             panic!("{service:?}")
         };
@@ -172,7 +174,7 @@ mod tests {
             (op::<ServiceBody>(r#"{"Verb":"delete","Service":{"ID":"s"}}"#), "Must provide service name with ID"),
         ];
         for (op, error) in table {
-            assert_eq!(op.planned().unwrap_err(), error, "{op:?}");
+            assert_eq!(op.to_txn_op().unwrap_err(), error, "{op:?}");
         }
     }
 }

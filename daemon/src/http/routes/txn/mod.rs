@@ -1,9 +1,9 @@
 //! `PUT /v1/txn`: executes a limited number of operations atomically. A transaction that only reads does not go through the log.
 
-mod answer;
 mod catalog;
 mod operation;
-mod rights;
+mod permissions;
+mod response;
 
 use crate::acl::Guard;
 use crate::http::audited;
@@ -15,21 +15,21 @@ use crate::http::protocol::headers::{self, value};
 use crate::http::protocol::json;
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::read::large::{Cost, PIECE_BYTES, SharedView};
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Reads, RequestBody, Route, RouteBuilder, Writes};
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, ReadParams, RequestBody, Route, RouteBuilder, Writes};
 use crate::http::routes::catalog::member;
 use crate::http::routes::catalog::owner::ReplacedRows;
 use crate::http::routes::kv::command_cost;
 use crate::raft::{Consistency, ProposeError};
 use hyper::header::CONTENT_TYPE;
 use konsul_state::{Command, KvWrite, TxnFailure, TxnOp, TxnOutcome, View};
-use operation::{Element, Op, Planned};
+use operation::{Element, Op, PlannedOp};
 use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) const ROUTES: &[Route] =
     &[RouteBuilder::write(Method::Put, "/v1/txn", "Apply several operations, or none of them")
-        .acl(Acl::Operations)
-        .reads(Reads::Consistency)
+        .acl(Acl::PerOperation)
+        .reads(ReadParams::Consistency)
         .writes(Writes::BodyDecides)
         .params(&[DC, PRETTY])
         .body(RequestBody::json::<Vec<Element<'static>>>())
@@ -40,10 +40,10 @@ const GROUPED_RESULT_BYTES_MAX: usize = 64 << 10;
 /// How often a transaction is tried if the key of a `get-or-empty` is created or deleted, or a host changes a written row, at the same time.
 const TRIES_MAX: u32 = 20;
 /// How long this node may take to apply the entry that revealed such a change.
-const APPLY_MAX: Duration = Duration::from_secs(1);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 async fn put(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let limits = context.host.limits.hold();
+    let limits = context.host.limits.current_owned();
     let text = upload::read(body, context.txn_limit()).await?;
     let mut ops =
         operation::parse(&text).map_err(|why| ApiError::bad_request(format!("Failed to parse body: {why}")))?;
@@ -63,7 +63,7 @@ async fn put(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiRe
 }
 
 async fn write(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> ApiResult {
-    if let Some(elsewhere) = context.send_elsewhere(request)? {
+    if let Some(elsewhere) = context.leader_redirect(request)? {
         return Ok(elsewhere);
     }
     let planned = match operation::plan(ops) {
@@ -75,19 +75,19 @@ async fn write(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> A
         // This node may not know the token yet.
         Err(_) => context.fresh_guard(request).await?,
     };
-    let (planned, places) = rights::visible(&guard, planned);
-    let placed = |result: TxnOutcome| result.map_err(|failures| rights::placed(failures, &places));
+    let (planned, places) = permissions::visible(&guard, planned);
+    let placed = |result: TxnOutcome| result.map_err(|failures| permissions::remap_positions(failures, &places));
     for _ in 0..TRIES_MAX {
         let ops = resolved(context, &planned).await?;
-        let failures = rights::identities(context, request, &ops).await?;
+        let failures = permissions::identity_failures(context, request, &ops).await?;
         if !failures.is_empty() {
             return respond(request, &placed(Err(failures)), None);
         }
         match propose(context, request, &planned, ops).await {
             Ok(Some(result)) => return respond(request, &placed(result), None),
             Ok(None) => {}
-            Err(Stop::Denied(failures)) => return respond(request, &placed(Err(failures)), None),
-            Err(Stop::Api(error)) => return Err(error),
+            Err(TxnRefusal::Denied(failures)) => return respond(request, &placed(Err(failures)), None),
+            Err(TxnRefusal::Api(error)) => return Err(error),
         }
     }
     let text =
@@ -97,22 +97,22 @@ async fn write(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> A
 
 /// The reason why a transaction was not tried.
 #[derive(Debug, thiserror::Error)]
-enum Stop {
+enum TxnRefusal {
     #[error("Permission denied")]
     Denied(Vec<TxnFailure>),
     #[error(transparent)]
     Api(#[from] ApiError),
 }
 
-impl From<ProposeError> for Stop {
-    fn from(error: ProposeError) -> Stop {
-        Stop::Api(error.into())
+impl From<ProposeError> for TxnRefusal {
+    fn from(error: ProposeError) -> TxnRefusal {
+        TxnRefusal::Api(error.into())
     }
 }
 
 /// Converts to operations of the state machine.
-async fn resolved<'o>(context: &Context, planned: &[Planned<'o>]) -> Result<Vec<TxnOp<'o>>, ApiError> {
-    let known = |op: &Planned<'o>| if let Planned::Op(op) = op { Some(op.clone()) } else { None };
+async fn resolved<'o>(context: &Context, planned: &[PlannedOp<'o>]) -> Result<Vec<TxnOp<'o>>, ApiError> {
+    let known = |op: &PlannedOp<'o>| if let PlannedOp::Native(op) = op { Some(op.clone()) } else { None };
     if let Some(ops) = planned.iter().map(known).collect() {
         return Ok(ops);
     }
@@ -124,10 +124,10 @@ async fn resolved<'o>(context: &Context, planned: &[Planned<'o>]) -> Result<Vec<
 async fn propose(
     context: &Context,
     request: &ApiRequest<'_>,
-    planned: &[Planned<'_>],
+    planned: &[PlannedOp<'_>],
     ops: Vec<TxnOp<'_>>,
-) -> Result<Option<TxnOutcome>, Stop> {
-    member::keep_all(context, &ops).await?;
+) -> Result<Option<TxnOutcome>, TxnRefusal> {
+    member::protect_in_txn(context, &ops).await?;
     let consensus = &context.cluster.consensus;
     let is_weighed = ops
         .iter()
@@ -138,35 +138,35 @@ async fn propose(
     let _share = context.host.limits.reserve(result_bytes).map_err(ApiError::from)?;
     let may_share = result_bytes <= GROUPED_RESULT_BYTES_MAX;
     let may_all = |guard: &Guard, view: &View| {
-        let failures = rights::failures(guard, view, planned)?;
-        if failures.is_empty() { Ok(()) } else { Err(Stop::Denied(failures)) }
+        let failures = permissions::failures(guard, view, planned)?;
+        if failures.is_empty() { Ok(()) } else { Err(TxnRefusal::Denied(failures)) }
     };
-    let changes = context.changes(request);
+    let changes = context.client_proposer(request);
     let replaced = ReplacedRows::read(context, &ops).await?;
     let txn = replaced.txn(&ops).map_err(ApiError::from)?;
-    let proposed = changes.propose_sharing(&txn.ops, may_share, may_all);
+    let proposed = changes.propose_grouped(&txn.ops, may_share, may_all);
     let writes = ops.iter().filter_map(|op| if let TxnOp::Write(write) = op { Some(write) } else { None });
     let trees = audited::deleted_trees(writes);
-    let committed = audited::deleting(context, request, &trees, proposed, |done| done.outcome.is_ok()).await?;
-    let Some(outcome) = txn.answer(committed.outcome) else { return Ok(None) };
+    let committed = audited::audit_deletion(context, request, &trees, proposed, |done| done.outcome.is_ok()).await?;
+    let Some(outcome) = txn.client_response(committed.outcome) else { return Ok(None) };
     let mut failures = match outcome {
         Ok(results) => {
             let guard = context.guard(request)?;
-            let mut results = answer::with_empty(results, planned, &ops);
-            results.retain(|result| rights::shows(&guard, result));
+            let mut results = response::add_empty_entries(results, planned, &ops);
+            results.retain(|result| permissions::may_read(&guard, result));
             return Ok(Some(Ok(results)));
         }
         Err(failures) => failures,
     };
     // A `get-or-empty` never fails. The other operations fail regardless of what it found.
     let fails =
-        |op: u32| !matches!(planned.get(usize::try_from(op).unwrap_or(usize::MAX)), Some(Planned::GetOrEmpty(_)));
+        |op: u32| !matches!(planned.get(usize::try_from(op).unwrap_or(usize::MAX)), Some(PlannedOp::GetOrEmpty(_)));
     failures.retain(|failure| fails(failure.op));
-    let failures = operation::explained(failures, planned);
+    let failures = operation::with_reasons(failures, planned);
     if failures.is_empty() {
         // The next try must read a state that includes this change. If the state is not applied in time, the current one is used.
         let applied = consensus.watches().applied_at_least(committed.index);
-        tokio::time::timeout(APPLY_MAX, applied).await.unwrap_or(());
+        tokio::time::timeout(APPLY_TIMEOUT, applied).await.unwrap_or(());
         return Ok(None);
     }
     Ok(Some(Err(failures)))
@@ -177,44 +177,45 @@ async fn read(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> Ap
     let mut response = match operation::plan(ops) {
         Ok(planned) => {
             let view = context.requested_view(options).await?;
-            let guard = context.cluster.access.guard(request.asker, &view)?;
-            let (planned, places) = rights::visible(&guard, planned);
-            let denied = rights::failures(&guard, &view, &planned)?;
+            let guard = context.cluster.access.guard(request.caller, &view)?;
+            let (planned, places) = permissions::visible(&guard, planned);
+            let denied = permissions::failures(&guard, &view, &planned)?;
             let ops = operation::resolve(&planned, &view)?;
-            let known_leader = context.contact().known_leader;
+            let known_leader = context.leader_contact().known_leader;
             let result = if denied.is_empty() { view.txn(&ops, PIECE_BYTES)? } else { Some(Err(denied)) };
             match result {
                 Some(result) => {
-                    let explained = |failures| rights::placed(operation::explained(failures, &planned), &places);
+                    let explained =
+                        |failures| permissions::remap_positions(operation::with_reasons(failures, &planned), &places);
                     let result = result.map_err(explained).map(|results| {
-                        let mut results = answer::with_empty(results, &planned, &ops);
-                        results.retain(|result| rights::shows(&guard, result));
+                        let mut results = response::add_empty_entries(results, &planned, &ops);
+                        results.retain(|result| permissions::may_read(&guard, result));
                         results
                     });
                     respond(request, &result, Some(known_leader))?
                 }
                 None => {
-                    let document = answer::document(&planned, &view, guard, known_leader, request)?;
+                    let document = response::document(&planned, &view, guard, known_leader, request)?;
                     let moment = Arc::new(SharedView::new(view, document, Arc::new(Cost::default())));
-                    gzip::stream(request.headers, |packed| context.reader.large.send(moment, packed))?
+                    gzip::stream(request.headers, |packed| context.reader.large_responses.send(moment, packed))?
                 }
             }
         }
-        Err(failures) => respond(request, &Err(failures), Some(context.contact().known_leader))?,
+        Err(failures) => respond(request, &Err(failures), Some(context.leader_contact().known_leader))?,
     };
     // There is no index, because a transaction cannot block.
-    headers::contact_meta(response.headers_mut(), context.contact());
+    headers::add_last_contact(response.headers_mut(), context.leader_contact());
     Ok(response)
 }
 
 /// Returns 200 with the results, or 409 with every failure. `known_leader` is set for a transaction that only reads.
 fn respond(request: &ApiRequest<'_>, result: &TxnOutcome, known_leader: Option<bool>) -> ApiResult {
-    let out = answer::encode(result, known_leader, request.datacenter)?;
+    let out = response::encode(result, known_leader, request.datacenter)?;
     if result.is_ok() {
         let out = if request.pretty() { json::pretty(&out) } else { out };
         return Ok(headers::ok(value::JSON, Body::from(out)));
     }
-    let mut response = headers::response(status::UNDONE, Body::from(out));
+    let mut response = headers::response(status::ROLLED_BACK, Body::from(out));
     response.headers_mut().insert(CONTENT_TYPE, value::JSON);
     Ok(response)
 }

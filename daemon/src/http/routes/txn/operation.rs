@@ -1,8 +1,8 @@
 //! The operations of a transaction: as received, and as the state machine executes them.
 
-use super::catalog::{Received, RowOp};
+use super::catalog::{OpBody, RowOp};
 use crate::go_format::json;
-use crate::go_format::object::{JsonType as _, Members, Names, Object, Place};
+use crate::go_format::object::{FieldContext, FieldList, JsonType as _, NameMatching, Object};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query;
 use crate::http::routes::catalog::body::{CheckBody, NodeBody, ServiceBody};
@@ -32,20 +32,20 @@ pub(super) struct KvOp<'b> {
 
 /// A valid operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Planned<'o> {
-    Op(TxnOp<'o>),
+pub(super) enum PlannedOp<'o> {
+    Native(TxnOp<'o>),
     /// `get-or-empty`: returns the entry, or an empty one if the key does not exist. The state machine does not support it; [`resolve`]
     /// replaces it.
     GetOrEmpty(&'o [u8]),
     /// Fails for this reason when it is executed. The other operations are executed as well, so that the client gets all errors at once.
     Fails {
         key: &'o [u8],
-        what: String,
+        reason: String,
     },
 }
 
 /// An operation that always fails, because no key has this index.
-const FAILS: TxnOp<'_> = TxnOp::CheckIndex { key: b"-", index: u64::MAX };
+const FAILING_OP: TxnOp<'_> = TxnOp::CheckIndex { key: b"-", index: u64::MAX };
 
 pub(super) fn check_sizes(ops: &[Op<'_>], ops_max: usize, value_bytes_max: u64) -> Result<(), ApiError> {
     if ops.len() > ops_max {
@@ -76,10 +76,10 @@ impl Op<'_> {
     }
 
     /// Returns the operation, or the reason why the transaction is not tried.
-    fn planned(&self) -> Result<Planned<'_>, String> {
+    fn planned(&self) -> Result<PlannedOp<'_>, String> {
         let op = match self {
             Op::Kv(op) => op,
-            Op::Catalog(op) => return op.planned().map(Planned::Op),
+            Op::Catalog(op) => return op.to_txn_op().map(PlannedOp::Native),
         };
         let KvOp { key, value, flags, index, session, .. } = op;
         let (flags, index) = (*flags, *index);
@@ -89,22 +89,22 @@ impl Op<'_> {
         if let Some(text) = kv::too_long(key) {
             return Err(text);
         }
-        Ok(Planned::Op(match &*op.verb {
+        Ok(PlannedOp::Native(match &*op.verb {
             b"set" => TxnOp::Write(KvWrite::Set { key, value, flags }),
             b"cas" => TxnOp::Write(KvWrite::Cas { key, value, flags, index }),
             b"delete" => TxnOp::Write(KvWrite::Delete { key }),
             b"delete-cas" => TxnOp::Write(KvWrite::DeleteCas { key, index }),
             b"delete-tree" => TxnOp::Write(KvWrite::DeleteTree { prefix: key }),
             b"get" => TxnOp::Get { key },
-            b"get-or-empty" => return Ok(Planned::GetOrEmpty(key)),
+            b"get-or-empty" => return Ok(PlannedOp::GetOrEmpty(key)),
             b"get-tree" => TxnOp::GetTree { prefix: key },
             b"check-index" => TxnOp::CheckIndex { key, index },
             b"check-not-exists" => TxnOp::CheckNotExists { key },
             verb @ (b"lock" | b"unlock") => {
                 let acquire = verb == b"lock";
-                match id::of_lock(session, acquire) {
+                match id::parse_for_lock(session, acquire) {
                     Ok(session) => TxnOp::Lock(LockWrite { acquire, key, value, flags, session }),
-                    Err(what) => return Ok(Planned::Fails { key, what }),
+                    Err(reason) => return Ok(PlannedOp::Fails { key, reason }),
                 }
             }
             // Without a session, the operation checks that the key is not locked.
@@ -113,13 +113,13 @@ impl Op<'_> {
                 let id = id::parse(session).map_err(|_| format!("invalid session {}", query::quoted(session)))?;
                 TxnOp::CheckSession { key, session: Some(id) }
             }
-            other => return Ok(Planned::Fails { key, what: format!("unknown KV verb {}", query::quoted(other)) }),
+            other => return Ok(PlannedOp::Fails { key, reason: format!("unknown KV verb {}", query::quoted(other)) }),
         }))
     }
 }
 
 /// Returns all operations, or all errors that can be found before the first operation is executed.
-pub(super) fn plan<'o>(ops: &'o [Op<'_>]) -> Result<Vec<Planned<'o>>, Vec<TxnFailure>> {
+pub(super) fn plan<'o>(ops: &'o [Op<'_>]) -> Result<Vec<PlannedOp<'o>>, Vec<TxnFailure>> {
     let mut planned = Vec::with_capacity(ops.len());
     let mut failures = Vec::new();
     for (n, op) in (0..).zip(ops) {
@@ -132,10 +132,10 @@ pub(super) fn plan<'o>(ops: &'o [Op<'_>]) -> Result<Vec<Planned<'o>>, Vec<TxnFai
 }
 
 /// Adds the reasons to the failures of operations that had to fail.
-pub(super) fn explained(mut failures: Vec<TxnFailure>, planned: &[Planned<'_>]) -> Vec<TxnFailure> {
+pub(super) fn with_reasons(mut failures: Vec<TxnFailure>, planned: &[PlannedOp<'_>]) -> Vec<TxnFailure> {
     for failure in &mut failures {
-        if let Some(Planned::Fails { what, .. }) = planned.get(usize::try_from(failure.op).unwrap_or(usize::MAX)) {
-            failure.what.clone_from(what);
+        if let Some(PlannedOp::Fails { reason, .. }) = planned.get(usize::try_from(failure.op).unwrap_or(usize::MAX)) {
+            failure.what.clone_from(reason);
         }
     }
     failures
@@ -143,14 +143,14 @@ pub(super) fn explained(mut failures: Vec<TxnFailure>, planned: &[Planned<'_>]) 
 
 /// Converts to operations of the state machine. A `get-or-empty` becomes `get` if the key exists at this point of the transaction, and
 /// otherwise `check-not-exists`. Both fail if this has changed when the transaction is applied, and then it is tried again.
-pub(super) fn resolve<'o>(planned: &[Planned<'o>], view: &View) -> Result<Vec<TxnOp<'o>>, StateError> {
+pub(super) fn resolve<'o>(planned: &[PlannedOp<'o>], view: &View) -> Result<Vec<TxnOp<'o>>, StateError> {
     let mut ops: Vec<TxnOp<'o>> = Vec::with_capacity(planned.len());
     for op in planned {
         ops.push(match op {
-            Planned::Op(op) => op.clone(),
-            Planned::Fails { .. } => FAILS,
-            &Planned::GetOrEmpty(key) => {
-                let is_there = match ops.iter().rev().find_map(|before| leaves(before, key)) {
+            PlannedOp::Native(op) => op.clone(),
+            PlannedOp::Fails { .. } => FAILING_OP,
+            &PlannedOp::GetOrEmpty(key) => {
+                let is_there = match ops.iter().rev().find_map(|before| exists_after(before, key)) {
                     Some(is_there) => is_there,
                     None => view.kv_get(key)?.0.is_some(),
                 };
@@ -162,7 +162,7 @@ pub(super) fn resolve<'o>(planned: &[Planned<'o>], view: &View) -> Result<Vec<Tx
 }
 
 /// Returns whether the key exists after this operation, or `None` if the operation does not change that.
-fn leaves(op: &TxnOp<'_>, key: &[u8]) -> Option<bool> {
+fn exists_after(op: &TxnOp<'_>, key: &[u8]) -> Option<bool> {
     let write = match op {
         TxnOp::Write(write) => write,
         TxnOp::Lock(lock) => return (lock.key == key).then_some(true),
@@ -182,7 +182,8 @@ pub(super) fn parse(text: &[u8]) -> Result<Vec<Op<'_>>, String> {
     let mut elements = body.elements().ok_or_else(wrong)?;
     let mut ops = Vec::new();
     while let Some(element) = elements.element() {
-        let element = Element::read(element, Place::body(Names::AnyCase)).map_err(|wrong| wrong.to_string())?;
+        let element =
+            Element::read(element, FieldContext::body(NameMatching::AnyCase)).map_err(|wrong| wrong.to_string())?;
         ops.extend(element.op());
     }
     Ok(ops)
@@ -192,19 +193,19 @@ pub(super) fn parse(text: &[u8]) -> Result<Vec<Op<'_>>, String> {
 #[derive(Debug, Default)]
 pub(super) struct Element<'b> {
     kv: Option<KvOp<'b>>,
-    node: Option<Received<NodeBody>>,
-    service: Option<Received<ServiceBody>>,
-    check: Option<Received<CheckBody>>,
+    node: Option<OpBody<NodeBody>>,
+    service: Option<OpBody<ServiceBody>>,
+    check: Option<OpBody<CheckBody>>,
 }
 
 impl<'b> Object<'b> for Element<'b> {
     const NAME: &'static str = "TxnOp";
 
-    fn members(&mut self, list: &mut Members<'b>) {
-        list.member("KV", &mut self.kv, "An operation on a key.");
-        list.member("Node", &mut self.node, "An operation on a host.");
-        list.member("Service", &mut self.service, "An operation on a service.");
-        list.member("Check", &mut self.check, "An operation on a check.");
+    fn fields(&mut self, list: &mut FieldList<'b>) {
+        list.field("KV", &mut self.kv, "An operation on a key.");
+        list.field("Node", &mut self.node, "An operation on a host.");
+        list.field("Service", &mut self.service, "An operation on a service.");
+        list.field("Check", &mut self.check, "An operation on a check.");
     }
 }
 
@@ -219,13 +220,13 @@ impl<'b> Element<'b> {
 impl<'b> Object<'b> for KvOp<'b> {
     const NAME: &'static str = "KVTxnOp.KV";
 
-    fn members(&mut self, list: &mut Members<'b>) {
+    fn fields(&mut self, list: &mut FieldList<'b>) {
         list.one_of("Verb", &mut self.verb, &VERBS, "What the operation does.");
-        list.member("Key", &mut self.key, "The key, or the prefix for the tree verbs.");
-        list.member("Value", &mut self.value, "The value, in base64.");
-        list.member("Flags", &mut self.flags, "A number that is stored with the value.");
-        list.member("Index", &mut self.index, "The ModifyIndex that the verb compares with.");
-        list.member("Session", &mut self.session, "The session that locks or unlocks the key, or must hold it.");
+        list.field("Key", &mut self.key, "The key, or the prefix for the tree verbs.");
+        list.field("Value", &mut self.value, "The value, in base64.");
+        list.field("Flags", &mut self.flags, "A number that is stored with the value.");
+        list.field("Index", &mut self.index, "The ModifyIndex that the verb compares with.");
+        list.field("Session", &mut self.session, "The session that locks or unlocks the key, or must hold it.");
         list.scope();
         list.require(&["Verb", "Key"]);
     }
@@ -304,10 +305,10 @@ mod tests {
         assert_eq!(
             planned[1..],
             ["missing session", "unknown KV verb \"none\""]
-                .map(|what| Planned::Fails { key: b"k", what: what.to_owned() })
+                .map(|what| PlannedOp::Fails { key: b"k", reason: what.to_owned() })
         );
         let failure = |op| TxnFailure { op, what: "as the log says it".to_owned() };
-        let explained = explained(vec![failure(0), failure(1)], &planned);
+        let explained = with_reasons(vec![failure(0), failure(1)], &planned);
         assert_eq!((&*explained[0].what, &*explained[1].what), ("as the log says it", "missing session"));
     }
 
@@ -326,9 +327,9 @@ mod tests {
         let delete = TxnOp::Write(KvWrite::Delete { key: b"a/b" });
         let tree = TxnOp::Write(KvWrite::DeleteTree { prefix: b"a/" });
         for (op, expected) in [(set, Some(true)), (delete, Some(false)), (tree, Some(false))] {
-            assert_eq!(leaves(&op, b"a/b"), expected, "{op:?}");
-            assert_eq!(leaves(&op, b"b"), None, "{op:?}");
+            assert_eq!(exists_after(&op, b"a/b"), expected, "{op:?}");
+            assert_eq!(exists_after(&op, b"b"), None, "{op:?}");
         }
-        assert_eq!(leaves(&TxnOp::Get { key: b"a/b" }, b"a/b"), None);
+        assert_eq!(exists_after(&TxnOp::Get { key: b"a/b" }, b"a/b"), None);
     }
 }

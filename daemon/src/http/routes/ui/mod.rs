@@ -34,7 +34,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[PATH])
         .handler(Handler::Process(|node, request| file(node.host(), request))),
     RouteBuilder::get("/", "A greeting; browsers are redirected to the web page")
-        .handler(Handler::Process(|node, request| Ok(greet(node.host(), request)))),
+        .handler(Handler::Process(|node, request| Ok(root_response(node.host(), request)))),
 ];
 
 const PATH: Param =
@@ -47,7 +47,7 @@ const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
      form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
 );
-const FOR_A_YEAR: HeaderValue = HeaderValue::from_static("public, max-age=31536000, immutable");
+const CACHE_IMMUTABLE: HeaderValue = HeaderValue::from_static("public, max-age=31536000, immutable");
 const NO_REFERRER: HeaderValue = HeaderValue::from_static("no-referrer");
 const CSS: HeaderValue = HeaderValue::from_static("text/css; charset=utf-8");
 const JAVASCRIPT: HeaderValue = HeaderValue::from_static("text/javascript; charset=utf-8");
@@ -55,9 +55,9 @@ const SVG: HeaderValue = HeaderValue::from_static("image/svg+xml");
 
 const INDEX: &str = include_str!("../../../../ui/index.html");
 /// Stands for the hash in the addresses of [`INDEX`].
-const HASH: &str = "HASH/";
+const HASH_PLACEHOLDER: &str = "HASH/";
 /// Stands for the domain of the names of services.
-const DOMAIN: &str = "DOMAIN";
+const DOMAIN_PLACEHOLDER: &str = "DOMAIN";
 
 /// The files that pages load, by name.
 const FILES: &[(&str, &str)] = files!["daemon/ui":
@@ -74,22 +74,22 @@ struct Page {
     hash: String,
     index: String,
     /// In the order of [`FILES`].
-    files: Vec<Text>,
+    files: Vec<Asset>,
     /// In the order of [`runbooks::SOURCES`]. Each is converted for its first reader.
-    runbooks: Vec<OnceLock<Text>>,
+    runbooks: Vec<OnceLock<Asset>>,
 }
 
 /// A file in both forms.
-struct Text {
+struct Asset {
     plain: Bytes,
-    packed: Bytes,
+    gzipped: Bytes,
 }
 
-impl Text {
-    fn new(plain: impl Into<Bytes>) -> Text {
+impl Asset {
+    fn new(plain: impl Into<Bytes>) -> Asset {
         let plain = plain.into();
         // The text is sent many times, so the effort is worth it.
-        Text { packed: gzip::packed(&plain, Compression::best()).into(), plain }
+        Asset { gzipped: gzip::compress(&plain, Compression::best()).into(), plain }
     }
 }
 
@@ -100,21 +100,21 @@ impl Page {
             digest.update(text);
         }
         let hash = hex(&digest.finalize()[..8]);
-        let index = INDEX.replace(HASH, &format!("{hash}/"));
-        let files = FILES.iter().map(|(_, text)| Text::new(*text)).collect();
+        let index = INDEX.replace(HASH_PLACEHOLDER, &format!("{hash}/"));
+        let files = FILES.iter().map(|(_, text)| Asset::new(*text)).collect();
         let runbooks = runbooks::SOURCES.iter().map(|_| OnceLock::new()).collect();
         Page { hash, index, files, runbooks }
     }
 
     /// Returns the runbook with this file name. An empty name stands for the list of all.
-    fn runbook(&self, name: &str) -> Option<&Text> {
+    fn runbook(&self, name: &str) -> Option<&Asset> {
         let name = if name.is_empty() { runbooks::LIST } else { name };
         let ((_, markdown), page) = runbooks::SOURCES.iter().zip(&self.runbooks).find(|((own, _), _)| *own == name)?;
-        Some(page.get_or_init(|| Text::new(runbooks::page(markdown, &self.hash))))
+        Some(page.get_or_init(|| Asset::new(runbooks::page(markdown, &self.hash))))
     }
 
     /// Returns the text of a file, and its type.
-    fn find(&self, path: &str) -> Option<(&Text, HeaderValue)> {
+    fn find(&self, path: &str) -> Option<(&Asset, HeaderValue)> {
         let name = path.strip_prefix(self.hash.as_str())?.strip_prefix('/')?;
         let at = FILES.iter().position(|(own, _)| *own == name)?;
         let content_type = match name.rsplit('.').next() {
@@ -128,26 +128,26 @@ impl Page {
 
 fn file(host: &Host, request: &ApiRequest<'_>) -> ApiResult {
     if !host.config.ui {
-        return Err(ApiError::absent("the web page is switched off: http.ui = false"));
+        return Err(ApiError::not_found("the web page is switched off: http.ui = false"));
     }
-    let path = std::str::from_utf8(request.rest).unwrap_or_default();
+    let path = std::str::from_utf8(request.path_suffix).unwrap_or_default();
     let index;
-    let (text, content_type, caching) = if request.rest.is_empty() {
+    let (text, content_type, caching) = if request.path_suffix.is_empty() {
         let domain = host.dns_domain.as_deref().unwrap_or_default().trim_end_matches('.');
-        index = Text::new(PAGE.index.replace(DOMAIN, domain));
+        index = Asset::new(PAGE.index.replace(DOMAIN_PLACEHOLDER, domain));
         (&index, value::HTML, value::NO_CACHE)
     } else if let Some(name) = path.strip_prefix("runbooks/") {
-        let absent = || ApiError::absent("this version has no such runbook; /ui/runbooks/ lists all");
+        let absent = || ApiError::not_found("this version has no such runbook; /ui/runbooks/ lists all");
         (PAGE.runbook(name).ok_or_else(absent)?, value::HTML, value::NO_CACHE)
     } else {
         let found = PAGE.find(path);
-        let (text, content_type) =
-            found.ok_or_else(|| ApiError::absent("this version of the web page has no such file; load /ui/ again"))?;
-        (text, content_type, FOR_A_YEAR)
+        let (text, content_type) = found
+            .ok_or_else(|| ApiError::not_found("this version of the web page has no such file; load /ui/ again"))?;
+        (text, content_type, CACHE_IMMUTABLE)
     };
     let is_packed = gzip::accepts(request.headers);
-    let body = if is_packed { &text.packed } else { &text.plain };
-    let mut response = headers::ok(content_type, Body::Whole(body.clone()));
+    let body = if is_packed { &text.gzipped } else { &text.plain };
+    let mut response = headers::ok(content_type, Body::Full(body.clone()));
     let headers = response.headers_mut();
     if is_packed {
         headers.insert(CONTENT_ENCODING, value::GZIP);
@@ -160,12 +160,12 @@ fn file(host: &Host, request: &ApiRequest<'_>) -> ApiResult {
 }
 
 /// Answers `/` as Consul does. A browser is redirected to the page, by a relative address, because a proxy may add a path.
-fn greet(host: &Host, request: &ApiRequest<'_>) -> Response<Body> {
+fn root_response(host: &Host, request: &ApiRequest<'_>) -> Response<Body> {
     let accepted = request.headers.get(ACCEPT).and_then(|accepted| accepted.to_str().ok()).unwrap_or_default();
     if !host.config.ui || !accepted.contains("text/html") {
-        return headers::ok(value::TEXT, Body::Whole(GREETING.into()));
+        return headers::ok(value::TEXT, Body::Full(GREETING.into()));
     }
-    let mut response = headers::response(status::AT_PAGE, Body::EMPTY);
+    let mut response = headers::response(status::REDIRECT_TO_UI, Body::EMPTY);
     response.headers_mut().insert(LOCATION, HeaderValue::from_static("ui/"));
     response
 }
@@ -177,7 +177,7 @@ mod tests {
     use std::path::Path;
 
     /// The limit of the compressed first view, which loads the files of all views, but no runbook.
-    const PACKED_BYTES_MAX: usize = 80 * 1024;
+    const GZIPPED_BYTES_MAX: usize = 80 * 1024;
 
     #[test]
     fn every_file_of_the_page_is_served_and_together_they_are_small() {
@@ -186,9 +186,9 @@ mod tests {
         let not_served = ["index.html", "runbook.html", "types.d.ts", "tsconfig.json"];
         let expected: BTreeSet<String> = names.filter(|name| !not_served.contains(&name.as_str())).collect();
         assert_eq!(FILES.iter().map(|(name, _)| (*name).to_owned()).collect::<BTreeSet<_>>(), expected);
-        let index = Text::new(PAGE.index.as_str());
-        let packed_bytes: usize = PAGE.files.iter().chain([&index]).map(|text| text.packed.len()).sum();
-        assert!(packed_bytes <= PACKED_BYTES_MAX, "{packed_bytes} bytes");
+        let index = Asset::new(PAGE.index.as_str());
+        let packed_bytes: usize = PAGE.files.iter().chain([&index]).map(|text| text.gzipped.len()).sum();
+        assert!(packed_bytes <= GZIPPED_BYTES_MAX, "{packed_bytes} bytes");
     }
 
     #[test]
@@ -200,7 +200,7 @@ mod tests {
         for path in &named {
             assert!(PAGE.find(path).is_some(), "{path}");
         }
-        assert!(!index.contains(HASH));
+        assert!(!index.contains(HASH_PLACEHOLDER));
         let (_, content_type) = PAGE.find(&format!("{}/style.css", PAGE.hash)).unwrap();
         assert_eq!(content_type, CSS);
         for path in ["app.js", "0123456789abcdef/app.js", format!("{}/types.d.ts", PAGE.hash).as_str()] {

@@ -4,7 +4,7 @@
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd, html};
 
 /// The frame of each runbook, with the placeholders `TITLE` and `CONTENT`.
-const FRAME: &str = include_str!("../../../../ui/runbook.html");
+const TEMPLATE: &str = include_str!("../../../../ui/runbook.html");
 /// The runbook that lists the others.
 pub(super) const LIST: &str = "README.md";
 /// Where the packages install the manual, which the node does not serve.
@@ -25,10 +25,10 @@ pub(super) const SOURCES: &[(&str, &str)] = files!["runbooks":
 pub(super) fn page(markdown: &str, hash: &str) -> String {
     let events: Vec<Event<'_>> = Parser::new_ext(markdown, Options::ENABLE_TABLES).collect();
     let title = to_html([Event::Text(heading_text(&events).into())]);
-    FRAME
-        .replace(super::HASH, &format!("{hash}/"))
+    TEMPLATE
+        .replace(super::HASH_PLACEHOLDER, &format!("{hash}/"))
         .replace("TITLE", &title)
-        .replace("CONTENT", &to_html(adapted(&events)))
+        .replace("CONTENT", &to_html(rewrite_events(&events)))
 }
 
 fn to_html<'a>(events: impl IntoIterator<Item = Event<'a>>) -> String {
@@ -38,7 +38,7 @@ fn to_html<'a>(events: impl IntoIterator<Item = Event<'a>>) -> String {
 }
 
 /// Adds anchors to headings, replaces links into the manual by paths, and lets no HTML of the source through.
-fn adapted<'a>(events: &[Event<'a>]) -> Vec<Event<'a>> {
+fn rewrite_events<'a>(events: &[Event<'a>]) -> Vec<Event<'a>> {
     let mut adapted = Vec::new();
     let mut manual_path = None;
     for (at, event) in events.iter().enumerate() {

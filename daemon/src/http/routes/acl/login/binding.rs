@@ -1,12 +1,14 @@
 //! `binding-rule`: the policies, roles and identities that a client gets when it logs in.
 
 use super::method;
-use crate::go_format::object::{self, Members, Object};
+use crate::go_format::object::{self, FieldList, Object};
 use crate::http::context::{ApiRequest, Context};
-use crate::http::filter::{Budget, Filter, LOGIN, MATCHING_MAX};
+use crate::http::filter::{Budget, Filter, LOGIN, MATCH_TIME_MAX};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
-use crate::http::routes::acl::{absent, answered, change, current, id_in_path, id_text, listed, requested, text};
+use crate::http::routes::acl::{
+    absent, current_view, id_in_path, id_text, list_response, propose_change, read_body, read_response, requested_view,
+};
 use konsul_api::acl::BindingRule;
 use konsul_state::{AclBindTo, AclBinding, AclWrite, Row, View};
 use serde_json::Value;
@@ -38,7 +40,7 @@ impl BindType {
         }
     }
 
-    fn stored(self, name: &str) -> (AclBindTo, String) {
+    fn to_stored(self, name: &str) -> (AclBindTo, String) {
         match self {
             Self::Service => (AclBindTo::Service, name.to_owned()),
             Self::Role => (AclBindTo::Role, name.to_owned()),
@@ -49,20 +51,20 @@ impl BindType {
 
     /// Checks a name that was computed from `bind_name`. The slash of a policy has to be in the rule, and not in a claim.
     fn accepts(self, bind_name: &str, computed: &str) -> bool {
-        is_name(&computed.replacen('/', "-", usize::from(self == Self::Policy && bind_name.contains('/'))))
+        is_valid_name(&computed.replacen('/', "-", usize::from(self == Self::Policy && bind_name.contains('/'))))
     }
 }
 
 impl Object<'_> for BindingRule {
     const NAME: &'static str = "ACLBindingRule";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("ID", &mut self.id, "The id of the rule that is updated.");
-        list.member("Description", &mut self.description, "A description for operators.");
-        list.member("AuthMethod", &mut self.auth_method, "The auth method that the rule belongs to.");
-        list.member("Selector", &mut self.selector, "Which logins it is for: `value.team == \"web\"`. Default: all.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("ID", &mut self.id, "The id of the rule that is updated.");
+        list.field("Description", &mut self.description, "A description for operators.");
+        list.field("AuthMethod", &mut self.auth_method, "The auth method that the rule belongs to.");
+        list.field("Selector", &mut self.selector, "Which logins it is for: `value.team == \"web\"`. Default: all.");
         list.one_of("BindType", &mut self.bind_type, &KINDS.map(|(word, _)| word), "What the client becomes.");
-        list.member("BindName", &mut self.bind_name, "Its name. It may contain claims: `app-${value.team}`.");
+        list.field("BindName", &mut self.bind_name, "Its name. It may contain claims: `app-${value.team}`.");
         list.ignored::<u64>(&["CreateIndex", "ModifyIndex"]);
         list.unsupported(&["BindVars"]);
         list.scope();
@@ -70,7 +72,7 @@ impl Object<'_> for BindingRule {
     }
 }
 
-fn shown(row: &Row<AclBinding<'_>>) -> BindingRule {
+fn to_api(row: &Row<AclBinding<'_>>) -> BindingRule {
     let AclBinding { id, description, method, selector, .. } = row.value;
     let (to, name) = BindType::of(&row.value);
     let kind = KINDS.iter().find(|(_, kind)| *kind == to).map(|(word, _)| (*word).to_owned());
@@ -88,28 +90,28 @@ fn shown(row: &Row<AclBinding<'_>>) -> BindingRule {
 
 /// The result of one binding rule for a client that logs in.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Bound {
-    pub(super) to: BindType,
+pub(super) struct Grant {
+    pub(super) bind_type: BindType,
     pub(super) name: String,
 }
 
 /// Returns what the binding rules of this auth method grant to a client with these claims.
-pub(super) fn bound(view: &View, method: &str, identity: &Value) -> Result<Vec<Bound>, ApiError> {
+pub(super) fn evaluate_rules(view: &View, method: &str, identity: &Value) -> Result<Vec<Grant>, ApiError> {
     let element = identity.to_string();
-    let mut budget = Budget::new(MATCHING_MAX);
+    let mut budget = Budget::new(MATCH_TIME_MAX);
     let mut all = Vec::new();
     for row in view.acl_bindings()?.iter().filter(|row| row.value.method == method) {
         let selector = row.value.selector;
-        let (to, bind_name) = BindType::of(&row.value);
+        let (bind_type, bind_name) = BindType::of(&row.value);
         if !selector.is_empty() && !self::selector(selector)?.accepts(element.as_bytes(), &mut budget)? {
             continue;
         }
         let parts = parts(bind_name).map_err(|why| ApiError::refused(format!("cannot compute bind name: {why}")))?;
         let name: String = parts.iter().map(|part| part.text(identity)).collect();
-        if !to.accepts(bind_name, &name) {
+        if !bind_type.accepts(bind_name, &name) {
             return Err(ApiError::refused(format!("computed bind name is invalid: {name:?}")));
         }
-        all.push(Bound { to, name });
+        all.push(Grant { bind_type, name });
     }
     Ok(all)
 }
@@ -119,62 +121,62 @@ fn selector(text: &str) -> Result<Filter, ApiError> {
 }
 
 /// Checks a name that a rule has computed, by the rule for names of services and hosts. Role names have no other characters either.
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     !name.is_empty() && name.len() <= 255 && name.chars().all(is_valid)
 }
 
 /// One part of a bind name, which may contain claims.
 #[derive(Debug, PartialEq, Eq)]
-enum Part<'n> {
+enum NamePart<'n> {
     Text(&'n str),
     /// `${value.…}`.
     Claim(&'n str),
 }
 
-impl Part<'_> {
+impl NamePart<'_> {
     fn text(&self, identity: &Value) -> String {
         match self {
-            Part::Text(text) => (*text).to_owned(),
-            Part::Claim(name) => identity["value"][*name].as_str().unwrap_or_default().to_owned(),
+            NamePart::Text(text) => (*text).to_owned(),
+            NamePart::Claim(name) => identity["value"][*name].as_str().unwrap_or_default().to_owned(),
         }
     }
 }
 
-fn parts(name: &str) -> Result<Vec<Part<'_>>, String> {
+fn parts(name: &str) -> Result<Vec<NamePart<'_>>, String> {
     let (mut parts, mut rest) = (Vec::new(), name);
     while let Some((text, tail)) = rest.split_once("${") {
         let (inner, tail) = tail.split_once('}').ok_or_else(|| format!("{name:?} has a ${{ without its }}"))?;
         let claim = inner.trim().strip_prefix("value.").filter(|claim| !claim.is_empty());
         let claim = claim.ok_or_else(|| format!("${{{inner}}} is not supported; write ${{value.NAME}}"))?;
-        parts.extend([Part::Text(text), Part::Claim(claim)]);
+        parts.extend([NamePart::Text(text), NamePart::Claim(claim)]);
         rest = tail;
     }
-    parts.push(Part::Text(rest));
+    parts.push(NamePart::Text(rest));
     Ok(parts)
 }
 
 pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = requested(context, request).await?;
-    let id = id_in_path(request.rest).map_err(|_unknown| absent())?;
+    let view = requested_view(context, request).await?;
+    let id = id_in_path(request.path_suffix).map_err(|_unknown| absent())?;
     let found = view.acl_binding(&id)?.ok_or_else(absent)?;
-    answered(context, request, &view, &shown(&found))
+    read_response(context, request, &view, &to_api(&found))
 }
 
 pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = requested(context, request).await?;
-    let method = request.query.given("authmethod").map(<[u8]>::to_vec);
+    let view = requested_view(context, request).await?;
+    let method = request.query.non_empty("authmethod").map(<[u8]>::to_vec);
     let list = move |view: &View| {
         let rows = view.acl_bindings()?;
         let is_wanted = |method: &Vec<u8>, row: &Row<AclBinding<'_>>| method == row.value.method.as_bytes();
         let wanted = rows.iter().filter(|row| method.as_ref().is_none_or(|method| is_wanted(method, row)));
-        Ok(wanted.map(shown).collect())
+        Ok(wanted.map(to_api).collect())
     };
-    listed(context, request, view, list).await
+    list_response(context, request, view, list).await
 }
 
 pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted: BindingRule = object::read(&text(context, body).await?)?;
+    let wanted: BindingRule = object::read(&read_body(context, body).await?)?;
     if !wanted.id.is_empty() {
         return Err(ApiError::refused("Cannot specify the ID when creating a new Binding Rule"));
     }
@@ -182,12 +184,12 @@ pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Up
 }
 
 pub(super) async fn update(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted: BindingRule = object::read(&text(context, body).await?)?;
-    let id = id_in_path(request.rest)?;
+    let wanted: BindingRule = object::read(&read_body(context, body).await?)?;
+    let id = id_in_path(request.path_suffix)?;
     if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(id)) {
         return Err(ApiError::bad_request("Binding Rule ID in URL and payload do not match"));
     }
-    if current(context).await?.acl_binding(&id)?.is_none() {
+    if current_view(context).await?.acl_binding(&id)?.is_none() {
         return Err(ApiError::refused(format!("Invalid Binding Rule: cannot find binding rule {}", id_text(id))));
     }
     put(context, request, &wanted, id, false).await
@@ -208,23 +210,23 @@ async fn put(
     }
     let parts = parts(&wanted.bind_name).map_err(invalid)?;
     {
-        let view = current(context).await?;
-        let (method, _, _) = method::ready(&view, &wanted.auth_method)?
+        let view = current_view(context).await?;
+        let (method, _, _) = method::load(&view, &wanted.auth_method)?
             .ok_or_else(|| invalid(format!("the auth method {:?} does not exist", wanted.auth_method)))?;
         let known: Vec<&str> = method.value_names().collect();
         for part in &parts {
-            if let Part::Claim(name) = part
+            if let NamePart::Claim(name) = part
                 && !known.contains(name)
             {
                 return Err(invalid(format!("the auth method maps no claim to {name:?}; see its ClaimMappings")));
             }
         }
     }
-    let example: String = parts.iter().map(|part| if let Part::Text(text) = part { text } else { "x" }).collect();
+    let example: String = parts.iter().map(|part| if let NamePart::Text(text) = part { text } else { "x" }).collect();
     if !to.accepts(&wanted.bind_name, &example) {
         return Err(invalid(format!("BindName {:?} is not a valid name of a {}", wanted.bind_name, wanted.bind_type)));
     }
-    let (to, name) = to.stored(&wanted.bind_name);
+    let (to, name) = to.to_stored(&wanted.bind_name);
     let row = AclBinding {
         id,
         description: &wanted.description,
@@ -235,18 +237,18 @@ async fn put(
     };
     let is_there = |view: &View| Ok(is_new || view.acl_binding(&id)?.is_some());
     let what = format!("binding rule {} {}", id_text(id), if is_new { "created" } else { "changed" });
-    change(context, request, &AclWrite::Binding(row), what, is_there).await?;
-    let view = current(context).await?;
+    propose_change(context, request, &AclWrite::Binding(row), what, is_there).await?;
+    let view = current_view(context).await?;
     let found = view.acl_binding(&id)?.ok_or(ApiError::UnknownToken)?;
-    Ok(request.serialized(&shown(&found)))
+    Ok(request.respond_json(&to_api(&found)))
 }
 
 /// Deletes a rule. Also returns true if the rule does not exist, as Consul does.
 pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    drop(current(context).await?);
-    let id = id_in_path(request.rest)?;
+    drop(current_view(context).await?);
+    let id = id_in_path(request.path_suffix)?;
     let what = format!("binding rule {} deleted", id_text(id));
-    change(context, request, &AclWrite::DeleteBinding(id), what, |_| Ok(true)).await?;
+    propose_change(context, request, &AclWrite::DeleteBinding(id), what, |_| Ok(true)).await?;
     Ok(request.json(b"true".to_vec()))
 }
 
@@ -266,10 +268,10 @@ mod tests {
     }
 
     #[test]
-    fn selectors_are_about_claims() {
+    fn selectors_match_on_claims() {
         let identity = json!({ "value": { "team": "web" }, "list": { "groups": ["ops"] } }).to_string();
         let accepts =
-            |text| selector(text).unwrap().accepts(identity.as_bytes(), &mut Budget::new(MATCHING_MAX)).unwrap();
+            |text| selector(text).unwrap().accepts(identity.as_bytes(), &mut Budget::new(MATCH_TIME_MAX)).unwrap();
         for text in ["value.team == web", "ops in list.groups", "\"team\" in value", "\"none\" not in value"] {
             assert!(accepts(text), "{text}");
         }

@@ -1,18 +1,18 @@
 //! Login and logout.
 
-use super::binding::{self, BindType, Bound};
+use super::binding::{self, BindType, Grant};
 use super::method;
 use crate::acl::{LoginError, Method};
 use crate::cluster::audit::event;
-use crate::go_format::object::{self, Members, Object};
+use crate::go_format::object::{self, FieldList, Object};
 use crate::http::audited;
 use crate::http::context::{ApiRequest, Context};
+use crate::http::permissions;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
-use crate::http::rights;
-use crate::http::routes::acl::named::Named as _;
-use crate::http::routes::acl::token::{sealed, secret, shown};
-use crate::http::routes::acl::{current, text};
+use crate::http::routes::acl::named::NamedObject as _;
+use crate::http::routes::acl::token::{seal_secret, secret_response, to_api};
+use crate::http::routes::acl::{current_view, read_body};
 use crate::telemetry::chain;
 use konsul_api::acl::{Login, Policy, Token};
 use konsul_api::sync::lock;
@@ -23,34 +23,34 @@ use uuid::Uuid;
 impl Object<'_> for Login {
     const NAME: &'static str = "ACLLoginParams";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("AuthMethod", &mut self.auth_method, "The name of the auth method.");
-        list.member("BearerToken", &mut self.bearer_token, "A token (JWT) that the issuer of the method has signed.");
-        list.member("Meta", &mut self.meta, "Metadata for operators. It becomes a part of the token's description.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("AuthMethod", &mut self.auth_method, "The name of the auth method.");
+        list.field("BearerToken", &mut self.bearer_token, "A token (JWT) that the issuer of the method has signed.");
+        list.field("Meta", &mut self.meta, "Metadata for operators. It becomes a part of the token's description.");
         list.scope();
         list.require(&["AuthMethod", "BearerToken"]);
     }
 }
 
 pub(super) async fn login(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted: Login = object::read(&text(context, body).await?)?;
-    let made = enter(context, request, &wanted).await;
+    let wanted: Login = object::read(&read_body(context, body).await?)?;
+    let made = exchange_token(context, request, &wanted).await;
     if let Err(error) = &made {
-        context.cluster.audit.not_logged_in(
+        context.cluster.audit.login_failed(
             event::ACL_LOGIN,
             &request.client.to_string(),
             &wanted.auth_method,
             &error.to_string(),
         );
     }
-    Ok(secret(request, &made?))
+    Ok(secret_response(request, &made?))
 }
 
 /// Verifies the signed token and creates an access token.
-async fn enter(context: &Context, request: &ApiRequest<'_>, wanted: &Login) -> Result<Token, ApiError> {
-    let found = method::ready(&current(context).await?, &wanted.auth_method)?;
+async fn exchange_token(context: &Context, request: &ApiRequest<'_>, wanted: &Login) -> Result<Token, ApiError> {
+    let found = method::load(&current_view(context).await?, &wanted.auth_method)?;
     let (method, ttl, is_global) = found.ok_or(ApiError::UnknownToken)?;
-    let claims = match own_claims(context, &method, &wanted.bearer_token)? {
+    let claims = match tenant_claims(context, &method, &wanted.bearer_token)? {
         Some(claims) => Ok(claims),
         None => context.cluster.access.issuers().claims(&method, &wanted.bearer_token).await,
     };
@@ -58,14 +58,14 @@ async fn enter(context: &Context, request: &ApiRequest<'_>, wanted: &Login) -> R
         LoginError::Refused(_) => denied(&error.to_string()),
         LoginError::Keys(_) => ApiError::refused(chain(&error)),
     })?;
-    limit(context, &wanted.bearer_token)?;
+    check_rate(context, &wanted.bearer_token)?;
     let identity = method.identity(&claims).map_err(|why| denied(&why))?;
     let accessor = Uuid::new_v4();
     let secret_id = Uuid::new_v4().to_string();
-    let sealed = sealed(context, &secret_id, accessor.into_bytes()).await?;
-    let view = current(context).await?;
-    let bound = binding::bound(&view, &wanted.auth_method, &identity)?;
-    let granted = granted(&view, &bound, request.datacenter)?;
+    let sealed = seal_secret(context, &secret_id, accessor.into_bytes()).await?;
+    let view = current_view(context).await?;
+    let bound = binding::evaluate_rules(&view, &wanted.auth_method, &identity)?;
+    let granted = granted_token(&view, &bound, request.datacenter)?;
     if granted == AclToken::default() {
         return Err(denied(&format!("no binding rule of {:?} matches this token", wanted.auth_method)));
     }
@@ -73,7 +73,7 @@ async fn enter(context: &Context, request: &ApiRequest<'_>, wanted: &Login) -> R
     let description = describe(wanted);
     let row = AclToken {
         accessor: accessor.into_bytes(),
-        secret: rights::hash(secret_id.as_bytes()),
+        secret: permissions::hash(secret_id.as_bytes()),
         description: &description,
         sealed: &sealed,
         is_local: !is_global,
@@ -82,20 +82,20 @@ async fn enter(context: &Context, request: &ApiRequest<'_>, wanted: &Login) -> R
         method: &wanted.auth_method,
         ..granted
     };
-    let token = shown(&view, &row)?;
+    let token = to_api(&view, &row)?;
     drop(view);
     let is_there =
         |view: &View| view.acl_method(&wanted.auth_method)?.map_or(Err(ApiError::UnknownToken), |_method| Ok(()));
-    let changes = context.changes(request).bound().for_anybody();
+    let changes = context.client_proposer(request).checked_at_apply().for_any_client();
     let made = changes.propose(&AclWrite::Token(row), |_, view| is_there(view)).await?;
-    audited::logged(context, request, event::ACL_LOGIN, format!("{} token {accessor}", wanted.auth_method));
+    audited::log_only(context, request, event::ACL_LOGIN, format!("{} token {accessor}", wanted.auth_method));
     let index = made.index.get();
     Ok(Token { secret_id, create_index: index, modify_index: index, ..token })
 }
 
 /// Limits the logins with one signed token, because each login adds a row to the state. A client keeps its access token, so it needs few.
-fn limit(context: &Context, token: &str) -> Result<(), ApiError> {
-    let (proof, now) = (rights::hash(token.as_bytes()), context.host.clock.now());
+fn check_rate(context: &Context, token: &str) -> Result<(), ApiError> {
+    let (proof, now) = (permissions::hash(token.as_bytes()), context.host.clock.now());
     let mut logins = lock(&context.logins);
     if !logins.may_try(&proof, now) {
         return Err(ApiError::TooManyLogins);
@@ -106,7 +106,7 @@ fn limit(context: &Context, token: &str) -> Result<(), ApiError> {
 
 /// Returns the claims of a token that was issued by a tenant of this cluster, or `None` if the auth method trusts another issuer. The keys
 /// are in the state, which also shows whether the client has been disabled since.
-fn own_claims(context: &Context, method: &Method, token: &str) -> Result<Option<Map<String, Value>>, ApiError> {
+fn tenant_claims(context: &Context, method: &Method, token: &str) -> Result<Option<Map<String, Value>>, ApiError> {
     let issuer = &context.cluster.issuer;
     let Some((tenant, keys)) = method.address().map(|at| issuer.records().own_keys(at)).transpose()?.flatten() else {
         return Ok(None);
@@ -129,10 +129,10 @@ fn describe(login: &Login) -> String {
 }
 
 /// Returns a token with only what the binding rules grant. A role or policy that does not exist yet grants nothing, as in Consul.
-fn granted<'b>(view: &View, bound: &'b [Bound], datacenter: &'b str) -> Result<AclToken<'b>, ApiError> {
+fn granted_token<'b>(view: &View, bound: &'b [Grant], datacenter: &'b str) -> Result<AclToken<'b>, ApiError> {
     let mut token = AclToken::default();
-    for Bound { to, name } in bound {
-        match to {
+    for Grant { bind_type, name } in bound {
+        match bind_type {
             BindType::Policy => token.policies.extend(Policy::id_of(view, name)?),
             BindType::Role => token.roles.extend(view.acl_role_named(name)?),
             BindType::Service => token.identities.services.push(ServiceIdentity { name, datacenters: Vec::new() }),
@@ -147,8 +147,8 @@ fn granted<'b>(view: &View, bound: &'b [Bound], datacenter: &'b str) -> Result<A
 }
 
 pub(super) async fn logout(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = current(context).await?;
-    let accessor = context.cluster.access.guard(request.asker, &view)?.accessor();
+    let view = current_view(context).await?;
+    let accessor = context.cluster.access.guard(request.caller, &view)?.accessor();
     let accessor = accessor.filter(|accessor| *accessor != ANONYMOUS).ok_or(ApiError::UnknownToken)?;
     let is_of_login = view.acl_token(&accessor)?.is_some_and(|row| !row.value.method.is_empty());
     drop(view);
@@ -157,6 +157,6 @@ pub(super) async fn logout(context: &Context, request: &ApiRequest<'_>) -> ApiRe
         return Err(ApiError::forbidden(text));
     }
     context.cluster.consensus.propose(&AclWrite::DeleteToken(accessor)).await?;
-    audited::logged(context, request, event::ACL_LOGIN, format!("token {} logged out", Uuid::from_bytes(accessor)));
+    audited::log_only(context, request, event::ACL_LOGIN, format!("token {} logged out", Uuid::from_bytes(accessor)));
     Ok(request.json(b"true".to_vec()))
 }

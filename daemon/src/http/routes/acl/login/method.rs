@@ -3,12 +3,14 @@
 use crate::acl::{Method, MethodConfig};
 use crate::go_format::duration;
 use crate::go_format::json as go;
-use crate::go_format::object::{self, JsonType as _, Members, Nanos, Object, Place, Wrong};
+use crate::go_format::object::{self, FieldContext, FieldList, JsonError, JsonType as _, Nanos, Object};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
-use crate::http::routes::acl::token::TTL;
-use crate::http::routes::acl::{absent, answered, change, check_name, current, requested, text};
+use crate::http::routes::acl::token::TOKEN_TTL_RANGE;
+use crate::http::routes::acl::{
+    absent, check_name, current_view, propose_change, read_body, read_response, requested_view,
+};
 use crate::telemetry::chain;
 use konsul_api::acl::AuthMethod;
 use konsul_state::{AclMethod, AclWrite, Row, View};
@@ -21,14 +23,14 @@ const GLOBAL: &str = "global";
 impl Object<'_> for AuthMethod {
     const NAME: &'static str = "ACLAuthMethod";
 
-    fn members(&mut self, list: &mut Members<'_>) {
-        list.member("Name", &mut self.name, "A unique name: letters, digits, - and _.");
+    fn fields(&mut self, list: &mut FieldList<'_>) {
+        list.field("Name", &mut self.name, "A unique name: letters, digits, - and _.");
         list.one_of("Type", &mut self.kind, &[JWT], "The type of the method.");
-        list.member("DisplayName", &mut self.display_name, "A name for operators.");
-        list.member("Description", &mut self.description, "A description for operators.");
-        list.member_as::<Nanos, _>("MaxTokenTTL", &mut self.max_token_ttl, ttl_text, "A login's lifetime, to 24h.");
+        list.field("DisplayName", &mut self.display_name, "A name for operators.");
+        list.field("Description", &mut self.description, "A description for operators.");
+        list.field_as::<Nanos, _>("MaxTokenTTL", &mut self.max_token_ttl, ttl_text, "A login's lifetime, to 24h.");
         list.one_of("TokenLocality", &mut self.token_locality, &["local", GLOBAL], "Stored without effect.");
-        list.member_as::<MethodConfig, _>("Config", &mut self.config, config, "The issuer and the claims.");
+        list.field_as::<MethodConfig, _>("Config", &mut self.config, config, "The issuer and the claims.");
         list.ignored::<u64>(&["CreateIndex", "ModifyIndex"]);
         list.unsupported(&["TokenNameFormat", "NamespaceRules"]);
         list.scope();
@@ -37,19 +39,19 @@ impl Object<'_> for AuthMethod {
 }
 
 /// Returns the configuration as it is stored. [`Method::parse`] checks it.
-fn config(value: go::Value<'_>, _: Place) -> Result<Value, Wrong> {
-    serde_json::from_slice(value.text()).map_err(|error| Wrong::invalid(value, error.to_string()))
+fn config(value: go::Value<'_>, _: FieldContext) -> Result<Value, JsonError> {
+    serde_json::from_slice(value.text()).map_err(|error| JsonError::invalid(value, error.to_string()))
 }
 
 /// Reads a duration, and converts a number of nanoseconds to text.
-fn ttl_text(value: go::Value<'_>, place: Place) -> Result<String, Wrong> {
+fn ttl_text(value: go::Value<'_>, place: FieldContext) -> Result<String, JsonError> {
     if value.kind() != go::Kind::Number {
         return String::read(value, place);
     }
     Ok(duration::text(Nanos::read(value, place)?.into()))
 }
 
-fn shown(row: &Row<AclMethod<'_>>) -> AuthMethod {
+fn to_api(row: &Row<AclMethod<'_>>) -> AuthMethod {
     let AclMethod { name, display_name, description, ttl_ms, is_global, config } = row.value;
     AuthMethod {
         name: name.to_owned(),
@@ -65,7 +67,7 @@ fn shown(row: &Row<AclMethod<'_>>) -> AuthMethod {
 }
 
 /// Returns the auth method with this name, ready to verify tokens.
-pub(super) fn ready(view: &View, name: &str) -> Result<Option<(Method, Duration, bool)>, ApiError> {
+pub(super) fn load(view: &View, name: &str) -> Result<Option<(Method, Duration, bool)>, ApiError> {
     let Some(row) = view.acl_method(name)? else { return Ok(None) };
     let config: Value = serde_json::from_str(row.value.config).unwrap_or_default();
     let method = Method::parse(&config).map_err(|why| ApiError::refused(format!("Invalid Auth Method: {why}")))?;
@@ -73,25 +75,25 @@ pub(super) fn ready(view: &View, name: &str) -> Result<Option<(Method, Duration,
 }
 
 fn name_in_path<'a>(request: &'a ApiRequest<'_>) -> Result<&'a str, ApiError> {
-    std::str::from_utf8(request.in_path("Missing auth method name")?).map_err(|_| absent())
+    std::str::from_utf8(request.path_param("Missing auth method name")?).map_err(|_| absent())
 }
 
 pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = requested(context, request).await?;
+    let view = requested_view(context, request).await?;
     let found = view.acl_method(name_in_path(request)?)?.ok_or_else(absent)?;
-    answered(context, request, &view, &shown(&found))
+    read_response(context, request, &view, &to_api(&found))
 }
 
 pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = requested(context, request).await?;
+    let view = requested_view(context, request).await?;
     let rows = view.acl_methods()?;
-    let without_config = |row| AuthMethod { config: Value::Null, ..shown(row) };
-    answered(context, request, &view, &rows.iter().map(without_config).collect::<Vec<_>>())
+    let without_config = |row| AuthMethod { config: Value::Null, ..to_api(row) };
+    read_response(context, request, &view, &rows.iter().map(without_config).collect::<Vec<_>>())
 }
 
 pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted: AuthMethod = object::read(&text(context, body).await?)?;
-    if current(context).await?.acl_method(&wanted.name)?.is_some() {
+    let wanted: AuthMethod = object::read(&read_body(context, body).await?)?;
+    if current_view(context).await?.acl_method(&wanted.name)?.is_some() {
         let text = format!("Invalid Auth Method: An Auth Method with Name {:?} already exists", wanted.name);
         return Err(ApiError::refused(text));
     }
@@ -99,12 +101,12 @@ pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Up
 }
 
 pub(super) async fn update(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted: AuthMethod = object::read(&text(context, body).await?)?;
+    let wanted: AuthMethod = object::read(&read_body(context, body).await?)?;
     let name = name_in_path(request)?;
     if !wanted.name.is_empty() && wanted.name != name {
         return Err(ApiError::bad_request("Auth Method Name in URL and payload do not match"));
     }
-    if current(context).await?.acl_method(name)?.is_none() {
+    if current_view(context).await?.acl_method(name)?.is_none() {
         return Err(ApiError::refused(format!("Invalid Auth Method: cannot find auth method {name}")));
     }
     put(context, request, AuthMethod { name: name.to_owned(), ..wanted }, false).await
@@ -116,7 +118,7 @@ fn ttl(text: &str) -> Result<Duration, ApiError> {
     }
     let nanos = duration::parse(text).map_err(|why| ApiError::refused(format!("Invalid Auth Method: {why}")))?;
     let ttl = Duration::from_nanos(u64::try_from(nanos).unwrap_or(1));
-    if ttl.is_zero() || TTL.contains(&ttl) {
+    if ttl.is_zero() || TOKEN_TTL_RANGE.contains(&ttl) {
         return Ok(ttl);
     }
     Err(ApiError::refused(format!("Invalid Auth Method: MaxTokenTTL {text} is not between 1m0s and 24h0m0s")))
@@ -136,7 +138,7 @@ async fn put(context: &Context, request: &ApiRequest<'_>, wanted: AuthMethod, is
     // A wrong address or key is reported now, not at the first login. Nomad's command looks for this text.
     let is_own =
         method.address().map(|at| context.cluster.issuer.records().own_keys(at)).transpose()?.flatten().is_some();
-    if !is_own && let Err(error) = context.cluster.access.issuers().try_out(&method).await {
+    if !is_own && let Err(error) = context.cluster.access.issuers().check_keys(&method).await {
         return Err(invalid(format!("error checking {}: {}", method.source(), chain(&error))));
     }
     let config = wanted.config.to_string();
@@ -150,17 +152,17 @@ async fn put(context: &Context, request: &ApiRequest<'_>, wanted: AuthMethod, is
     };
     let is_there = |view: &View| Ok(is_new || view.acl_method(&wanted.name)?.is_some());
     let what = format!("auth method {} {}", wanted.name, if is_new { "created" } else { "changed" });
-    change(context, request, &AclWrite::Method(row), what, is_there).await?;
-    let view = current(context).await?;
+    propose_change(context, request, &AclWrite::Method(row), what, is_there).await?;
+    let view = current_view(context).await?;
     let found = view.acl_method(&wanted.name)?.ok_or(ApiError::UnknownToken)?;
-    Ok(request.serialized(&shown(&found)))
+    Ok(request.respond_json(&to_api(&found)))
 }
 
 /// Deletes an auth method. Also returns true if it does not exist, as Consul does.
 pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    drop(current(context).await?);
+    drop(current_view(context).await?);
     let name = name_in_path(request)?;
     let what = format!("auth method {name} deleted, with the tokens of all who used it");
-    change(context, request, &AclWrite::DeleteMethod(name), what, |_| Ok(true)).await?;
+    propose_change(context, request, &AclWrite::DeleteMethod(name), what, |_| Ok(true)).await?;
     Ok(request.json(b"true".to_vec()))
 }

@@ -19,9 +19,9 @@ const BEHIND_MS_MAX: u64 = 24 * 3_600_000;
 
 /// The requested point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Until {
+pub enum RestoreTarget {
     /// The end of the available log.
-    Everything,
+    EndOfLog,
     /// The state after the log entry with this index.
     Index(u64),
     /// The state before the first entry that was accepted after this time, in milliseconds since 1970.
@@ -30,7 +30,7 @@ pub enum Until {
 
 /// The time at which an entry was accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Accepted {
+pub(super) enum AcceptTime {
     At(Times),
     /// An internal entry of Raft, which changes no data.
     Internal,
@@ -40,29 +40,29 @@ pub(super) enum Accepted {
 
 /// The index and time of a log entry, which are all that the decision needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stamp {
+pub(super) struct EntryStamp {
     pub index: u64,
-    pub accepted: Accepted,
+    pub accepted: AcceptTime,
 }
 
 /// The state at the requested point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reached {
+pub struct RestorePoint {
     /// The last entry that is part of the state.
     pub index: u64,
     /// The time at which the last command in the state was accepted; 0 if unknown.
     pub time_ms: u64,
     /// The number of later entries in the log.
-    pub beyond: u64,
+    pub later_entries: u64,
 }
 
 /// The reason why the state at a point in time is not known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Unknown {
+pub enum PointError {
     #[error("the base archive is newer than the requested time")]
-    Late,
-    #[error("{}{last}{} (--to-index {last} gives that state)", LOG_END_MESSAGE, accepted(*time_ms))]
-    Ends { last: u64, time_ms: u64 },
+    BeforeArchive,
+    #[error("{}{last}{} (--to-index {last} gives that state)", LOG_END_MESSAGE, describe_time(*time_ms))]
+    LogEnds { last: u64, time_ms: u64 },
     #[error(
         "the log entries {first} to {last} have no time: the cluster had version 2 (`konsulctl upgrade finalize` changes that), or \
          the leader's clock was ahead; choose an entry with --to-index"
@@ -75,17 +75,17 @@ pub enum Unknown {
     Ambiguous { first: u64, last: u64 },
 }
 
-fn accepted(time_ms: u64) -> String {
+fn describe_time(time_ms: u64) -> String {
     if time_ms == 0 { String::new() } else { format!(", accepted at {}", rfc3339(time_ms)) }
 }
 
 /// Searches a log for a point in time, entry by entry.
 #[derive(Debug, Clone)]
-pub(super) struct Search {
-    until: Until,
+pub(super) struct PointSearch {
+    until: RestoreTarget,
     /// Clocks that are later than this are ahead.
     now_ms: u64,
-    reached: Reached,
+    reached: RestorePoint,
     /// The last entry that was examined.
     end: u64,
     /// The first command without a usable time since the last one that has one.
@@ -94,65 +94,72 @@ pub(super) struct Search {
     /// unless a clock is wrong.
     lead_ms: u64,
     /// The first and last entry of which the times do not prove on which side of the point in time they are.
-    doubtful: Option<(u64, u64)>,
+    ambiguous: Option<(u64, u64)>,
     /// The first and last entry after the point in time whose clock was far behind, unless the clock has returned since.
     far_behind: Option<(u64, u64)>,
 }
 
-impl Search {
+impl PointSearch {
     /// Begins after an archive whose last entry is `index`. `accepted` are the times of its last command, or zeros if unknown.
-    pub(super) fn behind(index: u64, accepted: Times, until: Until, now_ms: u64) -> Result<Search, Unknown> {
+    pub(super) fn after_archive(
+        index: u64,
+        accepted: Times,
+        until: RestoreTarget,
+        now_ms: u64,
+    ) -> Result<PointSearch, PointError> {
         let is_late = match until {
-            Until::Everything => false,
-            Until::Index(wanted) => index > wanted,
-            Until::Time(wanted_ms) => accepted.wall_ms > wanted_ms,
+            RestoreTarget::EndOfLog => false,
+            RestoreTarget::Index(wanted) => index > wanted,
+            RestoreTarget::Time(wanted_ms) => accepted.wall_ms > wanted_ms,
         };
         if is_late {
-            return Err(Unknown::Late);
+            return Err(PointError::BeforeArchive);
         }
-        let reached = Reached { index, time_ms: accepted.wall_ms, beyond: 0 };
+        let reached = RestorePoint { index, time_ms: accepted.wall_ms, later_entries: 0 };
         let untimed = (accepted.wall_ms == 0).then_some(index);
-        Ok(Search {
+        Ok(PointSearch {
             until,
             now_ms,
             reached,
             end: index,
             untimed,
             lead_ms: lead_ms(accepted),
-            doubtful: None,
+            ambiguous: None,
             far_behind: None,
         })
     }
 
     /// Examines the next entry of the log.
-    pub(super) fn add(&mut self, entry: Stamp) {
+    pub(super) fn add(&mut self, entry: EntryStamp) {
         self.end = entry.index;
         let accepted = match entry.accepted {
-            Accepted::At(times) if times.wall_ms > self.now_ms => Accepted::Unknown,
+            AcceptTime::At(times) if times.wall_ms > self.now_ms => AcceptTime::Unknown,
             accepted => accepted,
         };
         let is_later = match (self.until, accepted) {
-            (Until::Index(wanted), _) => entry.index > wanted,
-            (Until::Time(wanted_ms), Accepted::At(times)) => times.wall_ms > wanted_ms,
-            (Until::Time(_), Accepted::Internal | Accepted::Unknown) | (Until::Everything, _) => false,
+            (RestoreTarget::Index(wanted), _) => entry.index > wanted,
+            (RestoreTarget::Time(wanted_ms), AcceptTime::At(times)) => times.wall_ms > wanted_ms,
+            (RestoreTarget::Time(_), AcceptTime::Internal | AcceptTime::Unknown) | (RestoreTarget::EndOfLog, _) => {
+                false
+            }
         };
-        if let (Until::Time(wanted_ms), Accepted::At(times)) = (self.until, accepted) {
-            self.note_doubt(entry.index, times, wanted_ms);
+        if let (RestoreTarget::Time(wanted_ms), AcceptTime::At(times)) = (self.until, accepted) {
+            self.record_ambiguity(entry.index, times, wanted_ms);
         }
-        if is_later || self.reached.beyond > 0 {
-            self.reached.beyond += 1;
+        if is_later || self.reached.later_entries > 0 {
+            self.reached.later_entries += 1;
             return;
         }
         self.reached.index = entry.index;
         match accepted {
-            Accepted::At(times) => (self.reached.time_ms, self.untimed) = (times.wall_ms, None),
-            Accepted::Unknown => drop(self.untimed.get_or_insert(entry.index)),
-            Accepted::Internal => {}
+            AcceptTime::At(times) => (self.reached.time_ms, self.untimed) = (times.wall_ms, None),
+            AcceptTime::Unknown => drop(self.untimed.get_or_insert(entry.index)),
+            AcceptTime::Internal => {}
         }
     }
 
     /// Records whether the times of this entry leave open on which side of the point in time it is.
-    fn note_doubt(&mut self, index: u64, times: Times, wanted_ms: u64) {
+    fn record_ambiguity(&mut self, index: u64, times: Times, wanted_ms: u64) {
         if times.wall_ms > wanted_ms {
             if lead_ms(times).saturating_add(SKEW_MS) >= self.lead_ms {
                 self.far_behind = None;
@@ -161,11 +168,11 @@ impl Search {
         }
         self.lead_ms = self.lead_ms.max(lead_ms(times));
         let latest_ms = times.cluster_ms.saturating_add(self.lead_ms);
-        let follows_later = self.reached.beyond > 0;
+        let follows_later = self.reached.later_entries > 0;
         let entries = if follows_later && times.wall_ms.saturating_add(BEHIND_MS_MAX) < self.reached.time_ms {
             &mut self.far_behind
         } else if follows_later || latest_ms > wanted_ms.saturating_add(SKEW_MS) {
-            &mut self.doubtful
+            &mut self.ambiguous
         } else {
             return;
         };
@@ -173,15 +180,15 @@ impl Search {
     }
 
     /// Decides at the end of the available log. `present` is the last entry that the cluster has applied by now, if known.
-    pub(super) fn decide(self, present: Option<u64>) -> Result<Reached, Unknown> {
-        let Search { until, reached, end, untimed, doubtful, far_behind, .. } = self;
-        let ends = Err(Unknown::Ends { last: end, time_ms: reached.time_ms });
-        match (until, doubtful.or(far_behind), untimed) {
-            (Until::Index(wanted), _, _) if end < wanted => ends,
-            (Until::Everything | Until::Index(_), _, _) => Ok(reached),
-            (Until::Time(_), Some((first, last)), _) => Err(Unknown::Ambiguous { first, last }),
-            (Until::Time(_), None, Some(first)) => Err(Unknown::Untimed { first, last: reached.index }),
-            _ if reached.beyond > 0 || present.is_some_and(|present| end >= present) => Ok(reached),
+    pub(super) fn decide(self, present: Option<u64>) -> Result<RestorePoint, PointError> {
+        let PointSearch { until, reached, end, untimed, ambiguous, far_behind, .. } = self;
+        let ends = Err(PointError::LogEnds { last: end, time_ms: reached.time_ms });
+        match (until, ambiguous.or(far_behind), untimed) {
+            (RestoreTarget::Index(wanted), _, _) if end < wanted => ends,
+            (RestoreTarget::EndOfLog | RestoreTarget::Index(_), _, _) => Ok(reached),
+            (RestoreTarget::Time(_), Some((first, last)), _) => Err(PointError::Ambiguous { first, last }),
+            (RestoreTarget::Time(_), None, Some(first)) => Err(PointError::Untimed { first, last: reached.index }),
+            _ if reached.later_entries > 0 || present.is_some_and(|present| end >= present) => Ok(reached),
             _ => ends,
         }
     }

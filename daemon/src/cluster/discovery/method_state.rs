@@ -7,13 +7,13 @@ use std::time::Duration;
 
 /// The response of one method.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct DiscoveryResult {
     /// Contact points as `ip:port`, in the order in which to try them.
     pub(super) points: Vec<String>,
     /// How long the response is valid, according to the server.
     pub(super) ttl: Duration,
     /// Messages about records that cannot be used.
-    pub(super) wrong: Vec<String>,
+    pub(super) warnings: Vec<String>,
 }
 
 /// The reason why a method gave no response.
@@ -26,7 +26,7 @@ pub(super) struct Failure {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Said {
+enum LoggedState {
     Nothing,
     Points,
     Empty,
@@ -35,39 +35,39 @@ enum Said {
 
 /// The state of one method.
 #[derive(Debug)]
-pub(super) struct Track {
+pub(super) struct MethodState {
     points: Vec<String>,
-    wrong: BTreeSet<String>,
+    warnings: BTreeSet<String>,
     due: Timestamp,
     /// Number of successive attempts without contact points.
     failures: u32,
-    said: Said,
+    logged: LoggedState,
 }
 
-const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// Longest pause without contact points: new records are found after this time at the latest.
-const BACKOFF_MAX: Duration = Duration::from_secs(15);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// Shortest time that a response is used. A TTL of zero means that it must not be cached, but more frequent queries would not help.
-const TTL_MIN: Duration = Duration::from_secs(1);
-const TTL_MAX: Duration = Duration::from_secs(3600);
+const RESULT_TTL_MIN: Duration = Duration::from_secs(1);
+const RESULT_TTL_MAX: Duration = Duration::from_secs(3600);
 /// Longest time that a response with unusable records is used, because they may be corrected at any time.
-const WRONG_TTL_MAX: Duration = Duration::from_secs(30);
+const INVALID_TTL_MAX: Duration = Duration::from_secs(30);
 
 /// Returns the pause after this number of unsuccessful tries. It doubles up to `max`. `chance`, from 0 to 1, shortens it by up to
 /// a half, so that nodes that were started together do not send requests together.
 pub(super) fn backoff(tries: u32, max: Duration, chance: f64) -> Duration {
-    let full = BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(tries)).min(max);
+    let full = RETRY_BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(tries)).min(max);
     full.mul_f64(1.0 - chance.clamp(0.0, 1.0) / 2.0)
 }
 
-impl Track {
-    pub(super) fn new() -> Track {
-        Track {
+impl MethodState {
+    pub(super) fn new() -> MethodState {
+        MethodState {
             points: Vec::new(),
-            wrong: BTreeSet::new(),
+            warnings: BTreeSet::new(),
             due: Timestamp::default(),
             failures: 0,
-            said: Said::Nothing,
+            logged: LoggedState::Nothing,
         }
     }
 
@@ -81,40 +81,45 @@ impl Track {
 
     /// Returns why the last attempt failed, if it did.
     pub(super) fn failure(&self) -> Option<&str> {
-        match &self.said {
-            Said::Failing { why, .. } => Some(why),
-            Said::Nothing | Said::Points | Said::Empty => None,
+        match &self.logged {
+            LoggedState::Failing { why, .. } => Some(why),
+            LoggedState::Nothing | LoggedState::Points | LoggedState::Empty => None,
         }
     }
 
     /// Processes a response. Returns whether it differs from what was logged last, and which unusable records are new.
-    pub(super) fn answered(&mut self, answer: Answer, now: Timestamp, chance: f64) -> (bool, Vec<String>) {
-        let wrong: BTreeSet<String> = answer.wrong.into_iter().collect();
-        let new_wrong = wrong.difference(&self.wrong).cloned().collect();
-        let pause = if answer.points.is_empty() {
+    pub(super) fn record_result(
+        &mut self,
+        response: DiscoveryResult,
+        now: Timestamp,
+        chance: f64,
+    ) -> (bool, Vec<String>) {
+        let wrong: BTreeSet<String> = response.warnings.into_iter().collect();
+        let new_wrong = wrong.difference(&self.warnings).cloned().collect();
+        let pause = if response.points.is_empty() {
             // The TTL of an empty answer is ignored, because records are added while nodes wait for them.
-            let pause = backoff(self.failures, BACKOFF_MAX, chance);
+            let pause = backoff(self.failures, RETRY_BACKOFF_MAX, chance);
             self.failures = self.failures.saturating_add(1);
             pause
         } else {
             self.failures = 0;
-            answer.ttl.clamp(TTL_MIN, if wrong.is_empty() { TTL_MAX } else { WRONG_TTL_MAX })
+            response.ttl.clamp(RESULT_TTL_MIN, if wrong.is_empty() { RESULT_TTL_MAX } else { INVALID_TTL_MAX })
         };
-        let said = if answer.points.is_empty() { Said::Empty } else { Said::Points };
-        let is_new = said != self.said || sorted(&self.points) != sorted(&answer.points);
+        let text = if response.points.is_empty() { LoggedState::Empty } else { LoggedState::Points };
+        let is_new = text != self.logged || sorted(&self.points) != sorted(&response.points);
         self.due = now.plus(pause);
-        self.wrong = wrong;
-        self.points = answer.points;
-        self.said = said;
+        self.warnings = wrong;
+        self.points = response.points;
+        self.logged = text;
         (is_new, new_wrong)
     }
 
     /// Processes a failure, and returns whether it is a new one. The earlier contact points are kept: old ones are better than none.
-    pub(super) fn failed(&mut self, failure: Failure, now: Timestamp, chance: f64) -> bool {
-        self.due = now.plus(backoff(self.failures, BACKOFF_MAX, chance));
+    pub(super) fn record_failure(&mut self, failure: Failure, now: Timestamp, chance: f64) -> bool {
+        self.due = now.plus(backoff(self.failures, RETRY_BACKOFF_MAX, chance));
         self.failures = self.failures.saturating_add(1);
-        let same = matches!(&self.said, Said::Failing { what, .. } if *what == failure.what);
-        self.said = Said::Failing { what: failure.what, why: failure.why };
+        let same = matches!(&self.logged, LoggedState::Failing { what, .. } if *what == failure.what);
+        self.logged = LoggedState::Failing { what: failure.what, why: failure.why };
         !same
     }
 }
@@ -134,9 +139,9 @@ mod tests {
         Timestamp::from_start(Duration::from_millis(ms))
     }
 
-    fn answer(points: &[&str], ttl_s: u64, wrong: &[&str]) -> Answer {
+    fn response(points: &[&str], ttl_s: u64, wrong: &[&str]) -> DiscoveryResult {
         let owned = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
-        Answer { points: owned(points), ttl: Duration::from_secs(ttl_s), wrong: owned(wrong) }
+        DiscoveryResult { points: owned(points), ttl: Duration::from_secs(ttl_s), warnings: owned(wrong) }
     }
 
     fn failure(what: &str) -> Failure {
@@ -144,73 +149,73 @@ mod tests {
     }
 
     /// Returns when the next query is due, in milliseconds.
-    fn due(track: &Track) -> u64 {
+    fn due(track: &MethodState) -> u64 {
         (0..10_000_000).step_by(125).find(|ms| track.is_due(at(*ms))).unwrap()
     }
 
     #[test]
-    fn pauses_double_up_to_the_longest_and_chance_takes_up_to_a_half() {
+    fn the_backoff_doubles_and_jitter_removes_up_to_half() {
         let table = [(0, 0.0, 250), (0, 1.0, 125), (0, 0.5, 187), (1, 0.0, 500), (5, 0.0, 8_000), (5, 1.0, 4_000)];
         let long = [(6, 0.0, 15_000), (6, 1.0, 7_500), (40, 0.0, 15_000), (u32::MAX, 0.0, 15_000), (0, 7.0, 125)];
         for (tries, chance, ms) in table.into_iter().chain(long) {
-            assert_eq!(backoff(tries, BACKOFF_MAX, chance).as_millis(), ms, "{tries} tries, chance {chance}");
+            assert_eq!(backoff(tries, RETRY_BACKOFF_MAX, chance).as_millis(), ms, "{tries} tries, chance {chance}");
         }
     }
 
     #[test]
     fn an_answer_holds_for_its_ttl_within_bounds() {
         let table = [
-            (answer(&["a:1"], 60, &[]), 60_000),
-            (answer(&["a:1"], 0, &[]), 1_000),
-            (answer(&["a:1"], 86_400, &[]), 3_600_000),
-            (answer(&["a:1"], 3_600, &["b does not resolve"]), 30_000),
-            (answer(&["a:1"], 5, &["b does not resolve"]), 5_000),
-            (answer(&[], 3_600, &[]), 250),
+            (response(&["a:1"], 60, &[]), 60_000),
+            (response(&["a:1"], 0, &[]), 1_000),
+            (response(&["a:1"], 86_400, &[]), 3_600_000),
+            (response(&["a:1"], 3_600, &["b does not resolve"]), 30_000),
+            (response(&["a:1"], 5, &["b does not resolve"]), 5_000),
+            (response(&[], 3_600, &[]), 250),
         ];
-        for (answer, ms) in table {
-            let mut track = Track::new();
+        for (reply, ms) in table {
+            let mut track = MethodState::new();
             assert!(track.is_due(at(0)));
-            track.answered(answer.clone(), at(0), 0.0);
-            assert_eq!(due(&track), ms, "{answer:?}");
+            track.record_result(reply.clone(), at(0), 0.0);
+            assert_eq!(due(&track), ms, "{reply:?}");
         }
     }
 
     #[test]
-    fn only_changes_are_news() {
-        let mut track = Track::new();
+    fn only_changed_results_are_logged() {
+        let mut track = MethodState::new();
         let steps = [
-            (answer(&[], 60, &[]), true),
-            (answer(&[], 60, &[]), false),
-            (answer(&["a:1", "b:1"], 60, &[]), true),
-            (answer(&["b:1", "a:1"], 60, &[]), false),
-            (answer(&["a:1"], 60, &[]), true),
-            (answer(&[], 60, &[]), true),
+            (response(&[], 60, &[]), true),
+            (response(&[], 60, &[]), false),
+            (response(&["a:1", "b:1"], 60, &[]), true),
+            (response(&["b:1", "a:1"], 60, &[]), false),
+            (response(&["a:1"], 60, &[]), true),
+            (response(&[], 60, &[]), true),
         ];
-        for (step, (answer, news)) in steps.into_iter().enumerate() {
-            assert_eq!(track.answered(answer.clone(), at(0), 0.0), (news, Vec::new()), "step {step}: {answer:?}");
+        for (step, (reply, news)) in steps.into_iter().enumerate() {
+            assert_eq!(track.record_result(reply.clone(), at(0), 0.0), (news, Vec::new()), "step {step}: {reply:?}");
         }
     }
 
     #[test]
     fn a_failure_keeps_the_known_addresses_and_is_logged_once() {
-        let mut track = Track::new();
-        track.answered(answer(&["a:1"], 60, &[]), at(0), 0.0);
-        assert!(track.failed(failure("ask x"), at(60_000), 0.0));
-        assert!(!track.failed(failure("ask x"), at(60_250), 0.0));
+        let mut track = MethodState::new();
+        track.record_result(response(&["a:1"], 60, &[]), at(0), 0.0);
+        assert!(track.record_failure(failure("ask x"), at(60_000), 0.0));
+        assert!(!track.record_failure(failure("ask x"), at(60_250), 0.0));
         assert_eq!(due(&track), 60_750, "the second pause is twice the first");
-        assert!(track.failed(failure("ask y"), at(60_750), 0.0));
+        assert!(track.record_failure(failure("ask y"), at(60_750), 0.0));
         assert_eq!(track.points(), ["a:1"]);
         assert_eq!(track.failure(), Some("ask y: refused"));
-        let (news, _) = track.answered(answer(&["a:1"], 60, &[]), at(70_000), 0.0);
+        let (news, _) = track.record_result(response(&["a:1"], 60, &[]), at(70_000), 0.0);
         assert_eq!((news, track.failure()), (true, None), "the same points after a failure are news");
-        assert!(track.failed(failure("ask x"), at(130_000), 0.0));
+        assert!(track.record_failure(failure("ask x"), at(130_000), 0.0));
         assert_eq!(due(&track), 130_250, "pauses start again");
     }
 
     #[test]
     fn an_invalid_record_is_logged_once_and_again_when_it_returns() {
-        let mut track = Track::new();
-        let mut wrong = |records: &[&str]| track.answered(answer(&["a:1"], 60, records), at(0), 0.0).1;
+        let mut track = MethodState::new();
+        let mut wrong = |records: &[&str]| track.record_result(response(&["a:1"], 60, records), at(0), 0.0).1;
         assert_eq!(wrong(&["b", "c"]), ["b", "c"]);
         assert_eq!(wrong(&["b", "c"]), [""; 0]);
         assert_eq!(wrong(&["c", "d"]), ["d"]);

@@ -1,6 +1,6 @@
 //! The response of a transaction, in Consul's format.
 
-use super::operation::Planned;
+use super::operation::PlannedOp;
 use crate::acl::Guard;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::json;
@@ -12,12 +12,16 @@ use konsul_state::{
 };
 
 /// The text before and after each result.
-const AROUND: [&str; 2] = ["{\"KV\":", "}"];
+const RESULT_WRAPPER: [&str; 2] = ["{\"KV\":", "}"];
 
 /// Adds an empty entry to the results for each `get-or-empty` whose key does not exist, because the log returns no result for it.
-pub(super) fn with_empty(results: Vec<TxnResult>, planned: &[Planned<'_>], ops: &[TxnOp<'_>]) -> Vec<TxnResult> {
-    let is_empty = |(planned, op): &(&Planned<'_>, &TxnOp<'_>)| {
-        matches!((planned, op), (Planned::GetOrEmpty(_), TxnOp::CheckNotExists { .. }))
+pub(super) fn add_empty_entries(
+    results: Vec<TxnResult>,
+    planned: &[PlannedOp<'_>],
+    ops: &[TxnOp<'_>],
+) -> Vec<TxnResult> {
+    let is_empty = |(planned, op): &(&PlannedOp<'_>, &TxnOp<'_>)| {
+        matches!((planned, op), (PlannedOp::GetOrEmpty(_), TxnOp::CheckNotExists { .. }))
     };
     if !planned.iter().zip(ops).any(|pair| is_empty(&pair)) {
         return results;
@@ -84,7 +88,7 @@ pub(super) fn encode(
                     out.push(b',');
                 }
                 match result {
-                    TxnResult::Key(entry) => write_entry(&mut out, &of_result(entry)),
+                    TxnResult::Key(entry) => write_entry(&mut out, &to_entry(entry)),
                     TxnResult::Node(row) => write_node(&mut out, &row.node()?, datacenter),
                     TxnResult::Service(row) => write_service(&mut out, &row.service()?),
                     TxnResult::Check(row) => write_check(&mut out, &row.check()?),
@@ -109,9 +113,9 @@ pub(super) fn encode(
 }
 
 fn write_entry(out: &mut Vec<u8>, entry: &Entry<'_>) {
-    out.extend_from_slice(AROUND[0].as_bytes());
+    out.extend_from_slice(RESULT_WRAPPER[0].as_bytes());
     json::entry(out, entry);
-    out.extend_from_slice(AROUND[1].as_bytes());
+    out.extend_from_slice(RESULT_WRAPPER[1].as_bytes());
 }
 
 fn write_node(out: &mut Vec<u8>, row: &Row<Node<'_>>, datacenter: &str) {
@@ -133,7 +137,7 @@ fn write_check(out: &mut Vec<u8>, row: &Row<Check<'_>>) {
 }
 
 /// Returns the JSON of a row of the catalog in its current state.
-fn found(row: &CatalogRow<'_>, view: &View, guard: &Guard, datacenter: &str) -> Result<Vec<u8>, StateError> {
+fn current_row_json(row: &CatalogRow<'_>, view: &View, guard: &Guard, datacenter: &str) -> Result<Vec<u8>, StateError> {
     let mut out = Vec::new();
     match row {
         CatalogRow::Node(node) => {
@@ -167,7 +171,7 @@ fn end(out: &mut Vec<u8>, known_leader: Option<bool>) {
     out.push(b'}');
 }
 
-fn of_result(entry: &TxnEntry) -> Entry<'_> {
+fn to_entry(entry: &TxnEntry) -> Entry<'_> {
     Entry {
         lock_index: entry.lock_index,
         key: &entry.key,
@@ -181,7 +185,7 @@ fn of_result(entry: &TxnEntry) -> Entry<'_> {
 
 /// Returns the same response for a transaction that only reads, and in which no operation fails. It is written while it is sent.
 pub(super) fn document(
-    planned: &[Planned<'_>],
+    planned: &[PlannedOp<'_>],
     view: &View,
     guard: Guard,
     known_leader: bool,
@@ -190,15 +194,15 @@ pub(super) fn document(
     let mut parts = vec![Part::Text(RESULTS.to_vec())];
     for op in planned {
         match *op {
-            Planned::GetOrEmpty(key) if !guard.shows_key(key) => {}
-            Planned::GetOrEmpty(key) if view.kv_get(key)?.0.is_none() => {
+            PlannedOp::GetOrEmpty(key) if !guard.shows_key(key) => {}
+            PlannedOp::GetOrEmpty(key) if view.kv_get(key)?.0.is_none() => {
                 let mut out = Vec::new();
-                write_entry(&mut out, &of_result(&empty(key)));
+                write_entry(&mut out, &to_entry(&empty(key)));
                 parts.push(Part::Element(out));
             }
-            Planned::GetOrEmpty(key) | Planned::Op(TxnOp::Get { key }) => parts.push(Part::Entry(key.to_vec())),
-            Planned::Op(TxnOp::GetTree { prefix }) => parts.push(Part::Entries { prefix: prefix.into() }),
-            Planned::Op(TxnOp::CheckIndex { key, .. } | TxnOp::CheckSession { key, .. }) => {
+            PlannedOp::GetOrEmpty(key) | PlannedOp::Native(TxnOp::Get { key }) => parts.push(Part::Entry(key.to_vec())),
+            PlannedOp::Native(TxnOp::GetTree { prefix }) => parts.push(Part::Entries { prefix: prefix.into() }),
+            PlannedOp::Native(TxnOp::CheckIndex { key, .. } | TxnOp::CheckSession { key, .. }) => {
                 let found = view.kv_get(key)?.0.map(|entry| {
                     let mut out = Vec::new();
                     write_entry(&mut out, &Entry { value: b"", ..entry });
@@ -206,16 +210,17 @@ pub(super) fn document(
                 });
                 parts.extend(found);
             }
-            Planned::Op(TxnOp::Catalog(CatalogOp { ref row, .. })) => {
-                parts.push(Part::Element(found(row, view, &guard, request.datacenter)?));
+            PlannedOp::Native(TxnOp::Catalog(CatalogOp { ref row, .. })) => {
+                parts.push(Part::Element(current_row_json(row, view, &guard, request.datacenter)?));
             }
-            Planned::Op(TxnOp::CheckNotExists { .. } | TxnOp::Write(_) | TxnOp::Lock(_)) | Planned::Fails { .. } => {}
+            PlannedOp::Native(TxnOp::CheckNotExists { .. } | TxnOp::Write(_) | TxnOp::Lock(_))
+            | PlannedOp::Fails { .. } => {}
         }
     }
     let mut last = NO_ERRORS.to_vec();
     end(&mut last, Some(known_leader));
     parts.push(Part::Text(last));
-    Ok(Document { parts, around: AROUND, pretty: request.pretty(), guard })
+    Ok(Document { parts, element_wrapper: RESULT_WRAPPER, pretty: request.pretty(), guard })
 }
 
 #[cfg(test)]
@@ -229,23 +234,23 @@ mod tests {
     }
 
     #[test]
-    fn answers_match_the_types_of_the_api() {
+    fn responses_match_the_types_of_the_api() {
         let out = encode(&Ok(vec![result("k", Some("v")), result("k", None)]), Some(true), "dc1").unwrap();
-        let answer: konsul_api::txn::TxnResponse = serde_json::from_slice(&out).unwrap();
-        let results = answer.results.unwrap();
+        let response: konsul_api::txn::TxnResponse = serde_json::from_slice(&out).unwrap();
+        let results = response.results.unwrap();
         assert_eq!((results[0].kv.value.as_slice(), results[1].kv.value.as_slice()), (&b"v"[..], &b""[..]));
-        assert!(answer.read.unwrap().known_leader);
+        assert!(response.read.unwrap().known_leader);
         let out = encode(&Err(vec![TxnFailure { op: 2, what: "key \"a\" exists".to_owned() }]), None, "dc1").unwrap();
         let expected = r#"{"Results":null,"Errors":[{"OpIndex":2,"What":"key \"a\" exists"}]}"#;
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }
 
     #[test]
-    fn an_empty_entry_stands_where_its_operation_stood() {
-        let tree = || Planned::Op(TxnOp::GetTree { prefix: b"t/" });
-        let get = |key| Planned::Op(TxnOp::Get { key });
-        let set = |key| Planned::Op(TxnOp::Write(KvWrite::Set { key, value: b"v", flags: 0 }));
-        let gone = || Planned::GetOrEmpty(b"gone");
+    fn an_empty_entry_has_the_position_of_its_operation() {
+        let tree = || PlannedOp::Native(TxnOp::GetTree { prefix: b"t/" });
+        let get = |key| PlannedOp::Native(TxnOp::Get { key });
+        let set = |key| PlannedOp::Native(TxnOp::Write(KvWrite::Set { key, value: b"v", flags: 0 }));
+        let gone = || PlannedOp::GetOrEmpty(b"gone");
         let value = Some("v");
         let table = [
             (vec![gone()], vec![], vec!["gone"]),
@@ -263,14 +268,14 @@ mod tests {
             (vec![tree(), gone(), get(b"u")], vec![("u", value)], vec!["gone", "u"]),
         ];
         for (planned, results, expected) in table {
-            let op = |planned: &Planned<'static>| match planned {
-                Planned::Op(op) => op.clone(),
-                &Planned::GetOrEmpty(key) => TxnOp::CheckNotExists { key },
-                Planned::Fails { what, .. } => panic!("{what}"),
+            let op = |planned: &PlannedOp<'static>| match planned {
+                PlannedOp::Native(op) => op.clone(),
+                &PlannedOp::GetOrEmpty(key) => TxnOp::CheckNotExists { key },
+                PlannedOp::Fails { reason, .. } => panic!("{reason}"),
             };
             let ops: Vec<TxnOp<'_>> = planned.iter().map(op).collect();
             let results = results.into_iter().map(|(key, value)| result(key, value)).collect();
-            let all = with_empty(results, &planned, &ops);
+            let all = add_empty_entries(results, &planned, &ops);
             let keys: Vec<_> = all.iter().filter_map(key_of).map(String::from_utf8_lossy).collect();
             assert_eq!(keys, expected, "{planned:?}");
         }

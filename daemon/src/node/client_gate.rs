@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 
 /// The operator who requested the join gets a response after this time at the latest, even if the node is still receiving a large
 /// state.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const REPLY_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// Returns whether this node has applied the log entry that made it a member, and so everything that the cluster had before.
 pub(super) fn has_state(consensus: &Consensus) -> bool {
@@ -30,36 +30,36 @@ pub(super) fn has_state(consensus: &Consensus) -> bool {
 }
 
 /// The parts that start when the node may answer clients.
-pub(super) struct Opening {
+pub(super) struct ClientGate {
     pub(super) consensus: Consensus,
     pub(super) http: Http,
     /// `None`: DNS already has access to the state.
     pub(super) dns: Option<oneshot::Sender<Consensus>>,
     pub(super) checks: ChecksTask,
-    pub(super) lobby: EntryHandle,
+    pub(super) entry_handle: EntryHandle,
     /// The request of the client that made this node join.
-    pub(super) asked: Option<EntryRequest>,
+    pub(super) join_request: Option<EntryRequest>,
     /// The latch that opens when the node has caught up with its leader.
     pub(super) caught_up: ReadyCondition,
 }
 
 /// The HTTP runtime.
 pub(super) struct Http {
-    pub(super) begin: oneshot::Sender<Joined>,
+    pub(super) start: oneshot::Sender<Joined>,
     pub(super) agent: HostChecks,
     pub(super) cluster: Cluster,
     pub(super) threads: Handle,
     pub(super) stop: CancellationToken,
 }
 
-impl Opening {
+impl ClientGate {
     /// Starts to answer clients. On a node that has just joined, this returns at once and continues in the background. `stop`: the
     /// node stops answering other members.
-    pub(super) async fn begin(self, tasks: &TaskTracker, stop: &CancellationToken) {
+    pub(super) async fn start(self, tasks: &TaskTracker, stop: &CancellationToken) {
         if self.dns.is_none() {
             return self.open(tasks, stop).await;
         }
-        self.lobby.joined();
+        self.entry_handle.set_joined();
         // Runs in a task, because a node that is removed before it has received the state must be able to stop.
         let (work, stop) = (tasks.clone(), stop.clone());
         tasks.spawn(async move {
@@ -70,13 +70,13 @@ impl Opening {
     }
 
     /// Waits until this node has applied everything that its leader has. Returns `None` if the node stops before.
-    async fn receive_state(mut self, stop: &CancellationToken) -> Option<Opening> {
+    async fn receive_state(mut self, stop: &CancellationToken) -> Option<ClientGate> {
         let consensus = self.consensus.clone();
-        let mut received = pin!(supervise::agree_with_leader(&consensus, stop));
-        let is_received = match tokio::time::timeout(ANSWER_MAX, &mut received).await {
+        let mut received = pin!(supervise::sync_with_leader(&consensus, stop));
+        let is_received = match tokio::time::timeout(REPLY_DELAY_MAX, &mut received).await {
             Ok(is_received) => is_received,
             Err(_) => {
-                enter::tell(self.asked.take(), consensus.identity());
+                enter::reply_entered(self.join_request.take(), consensus.identity());
                 received.await
             }
         };
@@ -84,17 +84,17 @@ impl Opening {
     }
 
     async fn open(self, tasks: &TaskTracker, stop: &CancellationToken) {
-        let Opening { consensus, http, dns, checks, lobby, asked, caught_up } = self;
+        let ClientGate { consensus, http, dns, checks, entry_handle, join_request, caught_up } = self;
         // The receiver is closed if DNS is off.
         dns.into_iter().for_each(|dns| drop(dns.send(consensus.clone())));
         // Checks run on the HTTP runtime, so that many of them cannot delay a heartbeat.
         tasks.spawn_on(checks.run(http.stop), &http.threads);
         let (serving, served) = oneshot::channel();
         // Both calls fail only if the node is stopping. No more requests are answered then.
-        drop(http.begin.send(Joined { agent: http.agent, cluster: http.cluster, serving }));
+        drop(http.start.send(Joined { agent: http.agent, cluster: http.cluster, serving }));
         drop(served.await);
-        lobby.now("serving as a member", true);
-        enter::tell(asked, consensus.identity());
+        entry_handle.set_activity("serving as a member", true);
+        enter::reply_entered(join_request, consensus.identity());
         let identity = consensus.identity();
         tracing::info!(node = identity.node_id, name = %identity.name, "serving");
         // This task ends with the peer connections, not with HTTP: a node may be removed before it has caught up.

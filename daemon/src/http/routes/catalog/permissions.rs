@@ -8,7 +8,7 @@ use crate::raft::Consistency;
 use konsul_state::{Deregistration, HostRows, Level, Node, Registration, Resource, StateError, View};
 
 /// The services and checks on which permissions depend: those of all hosts in a [`View`], or those of one host.
-pub(crate) trait Registered {
+pub(crate) trait RegisteredRows {
     /// Returns the name of the service with this id.
     fn service_name(&self, host: &str, id: &str) -> Result<Option<&str>, ApiError>;
 
@@ -16,7 +16,7 @@ pub(crate) trait Registered {
     fn service_of_check(&self, host: &str, id: &str) -> Result<Option<&str>, ApiError>;
 }
 
-impl Registered for View {
+impl RegisteredRows for View {
     fn service_name(&self, host: &str, id: &str) -> Result<Option<&str>, ApiError> {
         Ok(self.service(host, id)?.map(|row| row.value.name))
     }
@@ -27,7 +27,7 @@ impl Registered for View {
 }
 
 /// The services of other hosts are unknown here.
-impl Registered for HostRows {
+impl RegisteredRows for HostRows {
     fn service_name(&self, host: &str, id: &str) -> Result<Option<&str>, ApiError> {
         let node = self.node()?;
         if node.is_none_or(|node| !node.value.name.eq_ignore_ascii_case(host)) {
@@ -43,17 +43,17 @@ impl Registered for HostRows {
     }
 }
 
-fn of_node(guard: &Guard, name: &str) -> Result<(), ApiError> {
+fn authorize_node(guard: &Guard, name: &str) -> Result<(), ApiError> {
     Ok(guard.require(Resource::Node, name.as_bytes(), Level::Write)?)
 }
 
 /// Checks the permission to register a host with the id of another one. The new host replaces the other, and everything on the other is
 /// removed, so the client needs the permission to both names.
-pub(crate) fn of_identity(guard: &Guard, view: &View, node: &Node<'_>) -> Result<(), ApiError> {
+pub(crate) fn authorize_identity(guard: &Guard, view: &View, node: &Node<'_>) -> Result<(), ApiError> {
     if has_identity(view, node)? {
         return Ok(());
     }
-    view.node_with_id(node.id)?.map_or(Ok(()), |other| of_node(guard, other.value.name))
+    view.node_with_id(node.id)?.map_or(Ok(()), |other| authorize_node(guard, other.value.name))
 }
 
 /// Returns whether a registration leaves the identity of a host unchanged.
@@ -77,21 +77,21 @@ pub(crate) async fn new_identities<'n>(
         return Ok(Vec::new());
     }
     let view = context.view(Consistency::Leader).await?;
-    let guard = context.cluster.access.guard(request.asker, &view)?;
+    let guard = context.cluster.access.guard(request.caller, &view)?;
     let judge = |node: &Node<'_>| {
-        of_node(&guard, node.name)?;
+        authorize_node(&guard, node.name)?;
         if !has_identity(&view, node)? {
-            member::keep_identity(context, &view, node)?;
+            member::protect_identity(context, &view, node)?;
         }
-        of_identity(&guard, &view, node)
+        authorize_identity(&guard, &view, node)
     };
     Ok(nodes.iter().filter_map(|node| judge(node).err().map(|error| (*node, error))).collect())
 }
 
 /// Checks the permission to write a service under this name, and under the name that it had before.
-pub(crate) fn of_service(
+pub(crate) fn authorize_service(
     guard: &Guard,
-    rows: &impl Registered,
+    rows: &impl RegisteredRows,
     node: &str,
     id: &str,
     name: &str,
@@ -104,36 +104,41 @@ pub(crate) fn of_service(
 }
 
 /// Checks the permission for the service with this id, or to the host if the id is empty.
-fn of_owner(guard: &Guard, rows: &impl Registered, node: &str, service_id: &str) -> Result<(), ApiError> {
+fn authorize_owner(guard: &Guard, rows: &impl RegisteredRows, node: &str, service_id: &str) -> Result<(), ApiError> {
     if service_id.is_empty() {
-        return of_node(guard, node);
+        return authorize_node(guard, node);
     }
     match rows.service_name(node, service_id)? {
         Some(service) => Ok(guard.require(Resource::Service, service.as_bytes(), Level::Write)?),
         // The service is already removed, or an earlier operation creates it, so its name is unknown.
         None if guard.allows_writing_any(Resource::Service) => Ok(()),
         // Otherwise, a client without any permission could add entries to the log.
-        None => of_node(guard, node),
+        None => authorize_node(guard, node),
     }
 }
 
 /// Checks the permission to change the check with this id, if it exists.
-pub(crate) fn of_known_check(guard: &Guard, rows: &impl Registered, node: &str, id: &str) -> Result<(), ApiError> {
+pub(crate) fn authorize_existing_check(
+    guard: &Guard,
+    rows: &impl RegisteredRows,
+    node: &str,
+    id: &str,
+) -> Result<(), ApiError> {
     match rows.service_of_check(node, id)? {
-        Some(service_id) => of_owner(guard, rows, node, service_id),
+        Some(service_id) => authorize_owner(guard, rows, node, service_id),
         None => Ok(()),
     }
 }
 
 /// Checks the permission to write a check, which may have belonged to another service before.
-pub(crate) fn of_check(
+pub(crate) fn authorize_check(
     guard: &Guard,
-    rows: &impl Registered,
+    rows: &impl RegisteredRows,
     node: &str,
     (id, service_id): (&str, &str),
 ) -> Result<(), ApiError> {
-    of_owner(guard, rows, node, service_id)?;
-    of_known_check(guard, rows, node, id)
+    authorize_owner(guard, rows, node, service_id)?;
+    authorize_existing_check(guard, rows, node, id)
 }
 
 fn has_only_host(wanted: &Registration<'_>) -> bool {
@@ -156,21 +161,21 @@ pub(super) fn register(guard: &Guard, view: &View, wanted: &Registration<'_>) ->
     let known = view.node(node.name)?;
     let is_there = known.is_some();
     if has_only_host(wanted) || !known.is_some_and(|known| wanted.skip_node_update || is_same(&known.value)) {
-        of_node(guard, node.name)?;
+        authorize_node(guard, node.name)?;
     }
     if !(wanted.skip_node_update && is_there) {
-        of_identity(guard, view, node)?;
+        authorize_identity(guard, view, node)?;
     }
     if let Some(service) = &wanted.service {
-        of_service(guard, view, node.name, service.id, service.name)?;
+        authorize_service(guard, view, node.name, service.id, service.name)?;
     }
     // A check may belong to the service in the same request, which was checked above. It may have belonged to another service before.
     let beside = wanted.service.as_ref().map(|service| service.id);
     wanted.checks.iter().try_for_each(|check| {
         if beside.is_some_and(|id| check.service_id.eq_ignore_ascii_case(id)) {
-            of_known_check(guard, view, node.name, check.id)
+            authorize_existing_check(guard, view, node.name, check.id)
         } else {
-            of_check(guard, view, node.name, (check.id, check.service_id))
+            authorize_check(guard, view, node.name, (check.id, check.service_id))
         }
     })
 }
@@ -186,6 +191,6 @@ pub(super) fn deregister(guard: &Guard, view: &View, gone: &Deregistration<'_>) 
     let service = view.service(node, of_check.unwrap_or(service_id))?;
     match service {
         Some(service) => Ok(guard.require(Resource::Service, service.value.name.as_bytes(), Level::Write)?),
-        None => of_node(guard, node),
+        None => authorize_node(guard, node),
     }
 }

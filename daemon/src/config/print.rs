@@ -8,7 +8,7 @@ use std::time::Duration;
 use toml::Value as Toml;
 
 /// Returns the text. Keys without a value and without a default are omitted.
-pub(super) fn shown(settings: &Settings) -> String {
+pub(super) fn render(settings: &Settings) -> String {
     let mut text = String::new();
     for (section, _) in SECTIONS {
         let line = |key: &Key| {
@@ -35,7 +35,7 @@ fn toml(value: &Value) -> Toml {
         Value::Number(number) => {
             i64::try_from(*number).map_or_else(|_| Toml::String(number.to_string()), Toml::Integer)
         }
-        Value::Share(share) => Toml::Float(*share),
+        Value::Ratio(share) => Toml::Float(*share),
         Value::Flag(flag) => Toml::Boolean(*flag),
         Value::Duration(duration) => Toml::String(format!("{}ms", duration.as_millis())),
         Value::Address(address) => Toml::String(address.to_string()),

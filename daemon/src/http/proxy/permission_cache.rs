@@ -2,7 +2,7 @@
 
 use crate::acl::{Principal, Refusals};
 use crate::clock::Clock;
-use crate::upstream::{self, LastAnswers, Upstream};
+use crate::upstream::{self, LastResponses, Upstream};
 use hyper::Method;
 use konsul_api::acl::AgentPermissions;
 use konsul_api::sync::lock;
@@ -12,42 +12,42 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 /// The pause after a report of the permissions that clients lacked.
-const REPORT_PAUSE: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The last permissions of each client, and those that clients lacked.
 #[derive(Default)]
-pub(crate) struct KnownRights {
-    by_client: Mutex<LastAnswers<Principal, Known>>,
+pub(crate) struct PermissionCache {
+    by_client: Mutex<LastResponses<Principal, CacheEntry>>,
     /// Kept until a server knows of them.
     pub(crate) refusals: Refusals,
 }
 
-struct Known {
-    rights: Arc<AgentPermissions>,
+struct CacheEntry {
+    permissions: Arc<AgentPermissions>,
     /// The newest change that took permissions from clients, as far as this host knew when it asked.
-    revoked: Index,
-    at: Instant,
+    revocation_index: Index,
+    fetched_at: Instant,
 }
 
-impl KnownRights {
+impl PermissionCache {
     /// Returns the permissions of a client and their age, unless its token has expired, or clients have lost permissions since. `revoked`:
     /// the index of the newest such change.
-    pub(crate) fn of(&self, who: Principal, revoked: Index, now_ms: u64) -> Option<(Arc<AgentPermissions>, Duration)> {
+    pub(crate) fn get(&self, who: Principal, revoked: Index, now_ms: u64) -> Option<(Arc<AgentPermissions>, Duration)> {
         let mut known = lock(&self.by_client);
-        let is_valid = |rights: &AgentPermissions| rights.expires_ms == 0 || now_ms < rights.expires_ms;
-        let holds = |known: &Known| is_valid(&known.rights) && known.revoked >= revoked;
-        let Known { rights, at, .. } = known.find(&who, Instant::now(), holds)?;
-        Some((Arc::clone(rights), at.elapsed()))
+        let is_valid = |permissions: &AgentPermissions| permissions.expires_ms == 0 || now_ms < permissions.expires_ms;
+        let holds = |known: &CacheEntry| is_valid(&known.permissions) && known.revocation_index >= revoked;
+        let CacheEntry { permissions, fetched_at, .. } = known.find(&who, Instant::now(), holds)?;
+        Some((Arc::clone(permissions), fetched_at.elapsed()))
     }
 
     /// Keeps new permissions.
-    pub(crate) fn keep(&self, who: Principal, rights: Arc<AgentPermissions>, revoked: Index) {
+    pub(crate) fn insert(&self, who: Principal, permissions: Arc<AgentPermissions>, revocation_index: Index) {
         let now = Instant::now();
-        lock(&self.by_client).keep(who, Known { rights, revoked, at: now }, 0, now);
+        lock(&self.by_client).insert(who, CacheEntry { permissions, revocation_index, fetched_at: now }, 0, now);
     }
 
     /// Forgets a client whose token is not valid any more.
-    pub(crate) fn forget(&self, who: Principal) {
+    pub(crate) fn remove(&self, who: Principal) {
         lock(&self.by_client).remove(&who);
     }
 }
@@ -62,10 +62,10 @@ pub(crate) async fn report_refusals(refusals: Refusals, upstream: Upstream, cloc
         }
         let list = serde_json::to_vec(&taken).expect("a refusal is JSON");
         let Ok(request) = upstream::request(Method::POST, "/v1/internal/agent/refusals", list) else { continue };
-        if upstream.ask(request).await.is_err() {
-            refusals.learn(&taken, None, clock.wall().as_millis());
+        if upstream.call(request).await.is_err() {
+            refusals.merge(&taken, None, clock.wall().as_millis());
         }
-        sleep(REPORT_PAUSE).await;
+        sleep(REPORT_INTERVAL).await;
     }
 }
 
@@ -74,10 +74,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rights_from_before_a_loss_of_rights_are_not_used() {
-        let (known, who) = (KnownRights::default(), Principal::Anybody);
-        known.keep(who, Arc::default(), Index::new(5));
-        assert!(known.of(who, Index::new(5), 0).is_some());
-        assert!(known.of(who, Index::new(6), 0).is_none());
+    fn permissions_from_before_a_loss_of_permissions_are_not_used() {
+        let (known, who) = (PermissionCache::default(), Principal::Anonymous);
+        known.insert(who, Arc::default(), Index::new(5));
+        assert!(known.get(who, Index::new(5), 0).is_some());
+        assert!(known.get(who, Index::new(6), 0).is_none());
     }
 }

@@ -4,58 +4,58 @@ use crate::acl::Guard;
 use crate::checks::{CheckDefinition, Probe, ServiceDefinition};
 use crate::http::change::Change;
 use crate::http::protocol::error::ApiError;
-use crate::http::routes::catalog::rights::{self, Registered};
+use crate::http::routes::catalog::permissions::{self, RegisteredRows};
 use crate::http::servers::HostChange;
 use konsul_state::{Level, Resource};
 
 /// Checks whether a client may change services and checks of this host.
-pub(crate) struct RightsChecker<'c, R> {
+pub(crate) struct PermissionChecker<'c, R> {
     pub(crate) guard: Guard,
     /// What is registered on this host.
     pub(crate) rows: R,
     pub(crate) host: &'c str,
 }
 
-impl<R: Registered> RightsChecker<'_, R> {
+impl<R: RegisteredRows> PermissionChecker<'_, R> {
     /// Returns an error that names the missing permission, as Consul's agents do.
     pub(crate) fn check(&self, changes: &[HostChange<'_>]) -> Result<(), ApiError> {
-        changes.iter().try_for_each(|change| self.change(*change)).map_err(|error| match error {
+        changes.iter().try_for_each(|change| self.authorize_change(*change)).map_err(|error| match error {
             ApiError::Denied { denied, .. } => ApiError::Denied { denied, is_explained: true },
             other => other,
         })
     }
 
-    fn change(&self, change: HostChange<'_>) -> Result<(), ApiError> {
+    fn authorize_change(&self, change: HostChange<'_>) -> Result<(), ApiError> {
         let HostChange::Requested(change) = change else {
             return Ok(self.guard.require(Resource::Node, self.host.as_bytes(), Level::Write)?);
         };
         match change {
-            Change::RegisterService { service, .. } => self.new_service(service),
+            Change::RegisterService { service, .. } => self.authorize_service(service),
             Change::DeregisterService(id) => match self.rows.service_name(self.host, id)? {
-                Some(name) => rights::of_service(&self.guard, &self.rows, self.host, id, name),
+                Some(name) => permissions::authorize_service(&self.guard, &self.rows, self.host, id, name),
                 None => Ok(()),
             },
-            Change::RegisterCheck(check) => self.new_check(check),
-            Change::DeregisterCheck(id) | Change::Report { check_id: id, .. } => self.known_check(id),
+            Change::RegisterCheck(check) => self.authorize_check(check),
+            Change::DeregisterCheck(id) | Change::Report { check_id: id, .. } => self.authorize_existing_check(id),
         }
     }
 
     /// Checks the permission to change the check with this id, if it exists.
-    fn known_check(&self, id: &str) -> Result<(), ApiError> {
-        rights::of_known_check(&self.guard, &self.rows, self.host, id)
+    fn authorize_existing_check(&self, id: &str) -> Result<(), ApiError> {
+        permissions::authorize_existing_check(&self.guard, &self.rows, self.host, id)
     }
 
-    fn new_service(&self, wanted: &ServiceDefinition) -> Result<(), ApiError> {
-        rights::of_service(&self.guard, &self.rows, self.host, &wanted.id, &wanted.name)?;
+    fn authorize_service(&self, wanted: &ServiceDefinition) -> Result<(), ApiError> {
+        permissions::authorize_service(&self.guard, &self.rows, self.host, &wanted.id, &wanted.name)?;
         wanted.checks.iter().try_for_each(|check| {
-            self.followed(check)?;
-            self.known_check(&check.id)
+            self.authorize_alias(check)?;
+            self.authorize_existing_check(&check.id)
         })
     }
 
     /// Checks the permissions for an alias check. It copies the status and output of other checks, so the client must be allowed to read
     /// those.
-    fn followed(&self, wanted: &CheckDefinition) -> Result<(), ApiError> {
+    fn authorize_alias(&self, wanted: &CheckDefinition) -> Result<(), ApiError> {
         let Probe::Alias { node, service_id } = &wanted.job.probe else { return Ok(()) };
         let node = if node.is_empty() { self.host } else { node.as_str() };
         self.guard.require(Resource::Node, node.as_bytes(), Level::Read)?;
@@ -67,8 +67,8 @@ impl<R: Registered> RightsChecker<'_, R> {
         Ok(self.guard.require(Resource::Service, name.as_bytes(), Level::Read)?)
     }
 
-    fn new_check(&self, wanted: &CheckDefinition) -> Result<(), ApiError> {
-        self.followed(wanted)?;
-        rights::of_check(&self.guard, &self.rows, self.host, (&wanted.id, &wanted.service_id))
+    fn authorize_check(&self, wanted: &CheckDefinition) -> Result<(), ApiError> {
+        self.authorize_alias(wanted)?;
+        permissions::authorize_check(&self.guard, &self.rows, self.host, (&wanted.id, &wanted.service_id))
     }
 }

@@ -5,12 +5,12 @@
 //! sealing key if it is a member.
 
 use super::files::{IdentityError, IdentityFiles};
-use super::message::{MemberAnswer, MemberRequest, Shown, Signed, Waiting};
-use super::new_authority::{FoundError, NewAuthority, make};
+use super::message::{MemberRequest, MemberResponse, PendingMember, SignedChain, TrustState};
+use super::new_ca::{CreateCaError, NewCa, generate};
 use crate::clock::Clock;
 use crate::cluster::ca::{
-    BRIDGES_KEY, Ca, CaError, CaRecord, Generation, KEY, RotationError, SealingError, SealingKey, SealingKeyId,
-    SealingKeys, Stage, Subject, Term,
+    BRIDGES_KEY, Ca, CaError, CaRecord, Generation, IssuePeriod, KEY, RotationError, SealingError, SealingKey,
+    SealingKeyId, SealingKeys, Stage, Subject,
 };
 use crate::raft::{Consensus, MemberCallError, MemberService, Peer, ProposeError, RequestingMember};
 use crate::raft_types::NodeInfo;
@@ -24,11 +24,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Time limit for a request to another member, which answers at once if it is healthy.
-const ASK_TIMEOUT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why the CA could not do something.
 #[derive(Debug, thiserror::Error)]
-pub enum AuthorityError {
+pub enum ClusterCaError {
     #[error("read the CA record from the state")]
     State(#[from] StateError),
     #[error("the CA record cannot be read")]
@@ -37,7 +37,7 @@ pub enum AuthorityError {
         "this cluster has no certificate authority of its own: its nodes use certificates from files (tls.cert_file), \
          or none; in a cluster of one node, `konsulctl cluster generate-token` creates a CA"
     )]
-    None,
+    NoCa,
     #[error(
         "this node lacks sealing key {id}, which decrypts the CA key; it requests it from the other \
          members{hint}"
@@ -54,7 +54,7 @@ pub enum AuthorityError {
     #[error(transparent)]
     Rotation(#[from] RotationError),
     #[error(transparent)]
-    Found(#[from] FoundError),
+    Create(#[from] CreateCaError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error("use the certificate of the new CA")]
@@ -70,45 +70,45 @@ pub enum AuthorityError {
     #[error("the leader refused: {why}")]
     Refused { why: String },
     #[error("{0}")]
-    Ask(#[from] MemberCallError),
+    Call(#[from] MemberCallError),
     #[error("{name} sent an unexpected response")]
-    Answer { name: String },
+    BadResponse { name: String },
 }
 
 /// The record, and the index of its last change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredCa {
     pub record: CaRecord,
     pub index: u64,
 }
 
 /// Signs certificates if this node can, and asks the leader otherwise. Cheap to clone.
 #[derive(Clone)]
-pub struct Authority {
+pub struct ClusterCa {
     inner: Arc<Inner>,
 }
 
 struct Inner {
     consensus: Consensus,
     tls: Tls,
-    life: Duration,
+    cert_lifetime: Duration,
     clock: Clock,
     keys: Mutex<SealingKeys>,
     /// The unsealed active CA, with the fingerprint of its certificate.
     unsealed: Mutex<Option<([u8; 32], Arc<Ca>)>>,
     /// The members that a rotation waits for. Used on the leader.
-    waiting: Mutex<Vec<Waiting>>,
+    waiting: Mutex<Vec<PendingMember>>,
     /// Validity of a certificate that this node replaced before it became valid.
     replaced: Mutex<Option<Validity>>,
 }
 
-impl Authority {
-    /// Creates the access of this node. `tls`: its certificate, and the CAs that it trusts. `life`: how long certificates that it
+impl ClusterCa {
+    /// Creates the access of this node. `tls`: its certificate, and the CAs that it trusts. `cert_lifetime`: how long certificates that it
     /// signs are valid.
-    pub fn new(consensus: Consensus, tls: Tls, keys: SealingKeys, life: Duration, clock: Clock) -> Authority {
+    pub fn new(consensus: Consensus, tls: Tls, keys: SealingKeys, cert_lifetime: Duration, clock: Clock) -> ClusterCa {
         let (unsealed, waiting, replaced) = Default::default();
         let keys = Mutex::new(keys);
-        Authority { inner: Arc::new(Inner { consensus, tls, life, clock, keys, unsealed, waiting, replaced }) }
+        ClusterCa { inner: Arc::new(Inner { consensus, tls, cert_lifetime, clock, keys, unsealed, waiting, replaced }) }
     }
 
     pub fn consensus(&self) -> &Consensus {
@@ -120,16 +120,16 @@ impl Authority {
     }
 
     /// Returns the validity of a certificate that this node replaced before it became valid. This node's clock may be wrong then.
-    pub(super) fn replaced_before_it_was_valid(&self) -> Option<Validity> {
+    pub(super) fn premature_certificate(&self) -> Option<Validity> {
         *lock(&self.inner.replaced)
     }
 
-    pub(super) fn note_replaced_before_it_was_valid(&self, validity: Validity) {
+    pub(super) fn record_premature(&self, validity: Validity) {
         *lock(&self.inner.replaced) = Some(validity);
     }
 
-    pub(super) fn life(&self) -> Duration {
-        self.inner.life
+    pub(super) fn cert_lifetime(&self) -> Duration {
+        self.inner.cert_lifetime
     }
 
     pub(super) fn now_ms(&self) -> u64 {
@@ -137,7 +137,7 @@ impl Authority {
     }
 
     /// Returns the record in this node's state; `None`: the cluster has no CA, or not yet.
-    pub fn stored(&self) -> Result<Option<Stored>, AuthorityError> {
+    pub fn stored(&self) -> Result<Option<StoredCa>, ClusterCaError> {
         let view = self.inner.consensus.state().view()?;
         let Some((value, index)) = view.record(KEY.as_bytes())? else { return Ok(None) };
         let record = CaRecord::decode(value)?;
@@ -145,43 +145,43 @@ impl Authority {
             Some((bridges, _)) => record.with_bridges(bridges)?,
             None => record,
         };
-        Ok(Some(Stored { record, index: index.get() }))
+        Ok(Some(StoredCa { record, index: index.get() }))
     }
 
     /// Returns the public key of the active CA, which join tokens pin; `None`: there is no CA.
-    pub fn pin(&self) -> Result<Option<[u8; 32]>, AuthorityError> {
-        let Some(Stored { record, .. }) = self.stored()? else { return Ok(None) };
+    pub fn pin(&self) -> Result<Option<[u8; 32]>, ClusterCaError> {
+        let Some(StoredCa { record, .. }) = self.stored()? else { return Ok(None) };
         let facts = CertInfo::of(&record.active().certificate).map_err(CaError::Certificate)?;
         Ok(Some(facts.spki_sha256))
     }
 
     /// Returns the public key by which an agent recognizes every member. During a rotation it is that of the retiring
     /// CA: some members still use its certificates, and those of the new CA lead back to it.
-    pub fn pin_of_all(&self) -> Result<Option<[u8; 32]>, AuthorityError> {
-        let Some(Stored { record, .. }) = self.stored()? else { return Ok(None) };
-        let trusted = record.of(Stage::Retiring).unwrap_or_else(|| record.active());
+    pub fn common_pin(&self) -> Result<Option<[u8; 32]>, ClusterCaError> {
+        let Some(StoredCa { record, .. }) = self.stored()? else { return Ok(None) };
+        let trusted = record.in_stage(Stage::Retiring).unwrap_or_else(|| record.active());
         let facts = CertInfo::of(&trusted.certificate).map_err(CaError::Certificate)?;
         Ok(Some(facts.spki_sha256))
     }
 
     /// Signs a certificate for this member. This node must have the sealing key.
-    pub fn sign(&self, csr: &[u8], node_id: u64, name: &str) -> Result<Signed, AuthorityError> {
-        let Stored { record, .. } = self.stored()?.ok_or(AuthorityError::None)?;
+    pub fn sign(&self, csr: &[u8], node_id: u64, name: &str) -> Result<SignedChain, ClusterCaError> {
+        let StoredCa { record, .. } = self.stored()?.ok_or(ClusterCaError::NoCa)?;
         let ca = self.unsealed(record.active())?;
         let member = MemberId { cluster_id: self.cluster_id(), node_id };
-        let term = Term { now_ms: self.now_ms(), life: self.inner.life };
+        let term = IssuePeriod { now_ms: self.now_ms(), lifetime: self.inner.cert_lifetime };
         // Nothing is known yet about a node that is about to become a member. It will request another certificate.
         let hosts = self.inner.consensus.member(node_id).map(|peer| hosts_of(&peer.info)).unwrap_or_default();
         let certificate = ca.issue(csr, &Subject { member, name: name.to_owned(), hosts }, term)?;
         tracing::info!(node = node_id, name, authority = record.active().number, "certificate signed");
-        Ok(Signed { chain: vec![certificate], roots: record.roots(), bridges: record.bridges() })
+        Ok(SignedChain { chain: vec![certificate], roots: record.roots(), bridges: record.bridges() })
     }
 
     fn cluster_id(&self) -> [u8; 16] {
         self.inner.consensus.identity().cluster_id
     }
 
-    fn unsealed(&self, generation: &Generation) -> Result<Arc<Ca>, AuthorityError> {
+    fn unsealed(&self, generation: &Generation) -> Result<Arc<Ca>, ClusterCaError> {
         let print = fingerprint(&generation.certificate);
         if let Some((kept, ca)) = lock(&self.inner.unsealed).as_ref()
             && *kept == print
@@ -193,16 +193,16 @@ impl Authority {
         Ok(ca)
     }
 
-    fn unseal(&self, generation: &Generation) -> Result<Ca, AuthorityError> {
+    fn unseal(&self, generation: &Generation) -> Result<Ca, ClusterCaError> {
         Ok(Ca::unseal(self.cluster_id(), generation, &self.sealing_key(generation.sealing_key)?)?)
     }
 
     /// Returns the sealing key with this id.
-    pub(super) fn sealing_key(&self, id: SealingKeyId) -> Result<SealingKey, AuthorityError> {
+    pub(super) fn sealing_key(&self, id: SealingKeyId) -> Result<SealingKey, ClusterCaError> {
         let keys = lock(&self.inner.keys);
         keys.find(id).cloned().ok_or_else(|| {
             let add = || format!(", or add it to {}, which is managed outside of Konsul", keys.path().display());
-            AuthorityError::NoSealingKey { id, hint: if keys.is_external() { add() } else { String::new() } }
+            ClusterCaError::NoSealingKey { id, hint: if keys.is_external() { add() } else { String::new() } }
         })
     }
 
@@ -231,10 +231,10 @@ impl Authority {
     }
 
     /// Returns this node's certificate data, trusted CAs and sealing key ids.
-    pub fn shown(&self) -> Shown {
+    pub fn trust_state(&self) -> TrustState {
         let own = self.inner.tls.own_cert();
         let keys = lock(&self.inner.keys);
-        Shown {
+        TrustState {
             issuer: own.as_ref().and_then(|facts| facts.issuer_key_id.clone()).unwrap_or_default(),
             not_after_ms: own.map_or(0, |facts| facts.validity.not_after_ms),
             roots: self.inner.tls.roots().iter().map(fingerprint).collect(),
@@ -243,115 +243,115 @@ impl Authority {
     }
 
     /// Sends a request to one member, or handles it here if that is this node.
-    pub(super) async fn ask(&self, peer: &Peer, request: &MemberRequest) -> Result<MemberAnswer, AuthorityError> {
+    pub(super) async fn call(&self, peer: &Peer, request: &MemberRequest) -> Result<MemberResponse, ClusterCaError> {
         if peer.id == self.inner.consensus.identity().node_id {
             let myself = RequestingMember { node_id: peer.id, name: peer.info.name.clone(), is_id_certified: true };
             return Ok(self.serve(&myself, request.clone()).await);
         }
-        let answer = self.inner.consensus.call_member(peer, &request.encode(), ASK_TIMEOUT).await?;
-        let answer = MemberAnswer::decode(&answer);
-        answer.map_err(|_| AuthorityError::Answer { name: peer.info.name.clone() })
+        let response = self.inner.consensus.call_member(peer, &request.encode(), REQUEST_TIMEOUT).await?;
+        let response = MemberResponse::decode(&response);
+        response.map_err(|_| ClusterCaError::BadResponse { name: peer.info.name.clone() })
     }
 
     /// Sends a request to the leader.
-    pub(super) async fn ask_leader(&self, request: &MemberRequest) -> Result<MemberAnswer, AuthorityError> {
-        let leader = self.inner.consensus.leader().ok_or(AuthorityError::NoLeader)?;
-        match self.ask(&leader, request).await? {
-            MemberAnswer::NotLeader => Err(AuthorityError::NoLeader),
-            MemberAnswer::Refused { why } => Err(AuthorityError::Refused { why }),
-            answer => Ok(answer),
+    pub(super) async fn call_leader(&self, request: &MemberRequest) -> Result<MemberResponse, ClusterCaError> {
+        let leader = self.inner.consensus.leader().ok_or(ClusterCaError::NoLeader)?;
+        match self.call(&leader, request).await? {
+            MemberResponse::NotLeader => Err(ClusterCaError::NoLeader),
+            MemberResponse::Refused { why } => Err(ClusterCaError::Refused { why }),
+            response => Ok(response),
         }
     }
 
-    async fn serve(&self, from: &RequestingMember, request: MemberRequest) -> MemberAnswer {
+    async fn serve(&self, from: &RequestingMember, request: MemberRequest) -> MemberResponse {
         if !from.is_id_certified {
             let why = "the node's certificate does not contain its node id, so it was not issued by the cluster's own \
                        CA";
-            return MemberAnswer::Refused { why: why.to_owned() };
+            return MemberResponse::Refused { why: why.to_owned() };
         }
         match request {
-            MemberRequest::Show => MemberAnswer::Shown(self.shown()),
-            MemberRequest::SealingKey { id } => self.hand_out(from, id),
+            MemberRequest::GetTrustState => MemberResponse::TrustState(self.trust_state()),
+            MemberRequest::SealingKey { id } => self.share_sealing_key(from, id),
             MemberRequest::Renew { .. } | MemberRequest::Rotate | MemberRequest::Progress
                 if !self.inner.consensus.contact().is_leader =>
             {
-                MemberAnswer::NotLeader
+                MemberResponse::NotLeader
             }
             MemberRequest::Renew { csr } => match self.renew(from, &csr) {
-                Ok(signed) => MemberAnswer::Signed(signed),
+                Ok(signed) => MemberResponse::Signed(signed),
                 Err(error) => self.refused(from, "renew", &error),
             },
             MemberRequest::Rotate => match self.begin_rotation().await {
-                Ok(number) => MemberAnswer::Rotating { number },
+                Ok(number) => MemberResponse::Rotating { number },
                 Err(error) => self.refused(from, "rotate", &error),
             },
-            MemberRequest::Progress => MemberAnswer::Progress { waiting: lock(&self.inner.waiting).clone() },
+            MemberRequest::Progress => MemberResponse::Progress { waiting: lock(&self.inner.waiting).clone() },
         }
     }
 
-    fn refused(&self, from: &RequestingMember, what: &str, error: &AuthorityError) -> MemberAnswer {
+    fn refused(&self, from: &RequestingMember, what: &str, error: &ClusterCaError) -> MemberResponse {
         let why = chain(error);
         tracing::warn!(node = from.node_id, name = %from.name, what, %why, "a member's request to the certificate \
                                                                             authority failed");
-        MemberAnswer::Refused { why }
+        MemberResponse::Refused { why }
     }
 
     /// Signs a new certificate for the node id and name that the connection proved, if a member still has them.
-    fn renew(&self, from: &RequestingMember, csr: &[u8]) -> Result<Signed, AuthorityError> {
+    fn renew(&self, from: &RequestingMember, csr: &[u8]) -> Result<SignedChain, ClusterCaError> {
         let member = self.inner.consensus.member(from.node_id).filter(|member| member.info.name == from.name);
         if member.is_none() {
             let why = format!("node {} ({:?}) is not a member of this cluster", from.node_id, from.name);
-            return Err(AuthorityError::Refused { why });
+            return Err(ClusterCaError::Refused { why });
         }
         self.sign(csr, from.node_id, &from.name)
     }
 
     /// Returns a sealing key, but only to a member.
-    fn hand_out(&self, to: &RequestingMember, id: SealingKeyId) -> MemberAnswer {
+    fn share_sealing_key(&self, to: &RequestingMember, id: SealingKeyId) -> MemberResponse {
         if self.inner.consensus.member(to.node_id).is_none() {
-            return MemberAnswer::Refused { why: "only members receive sealing keys".to_owned() };
+            return MemberResponse::Refused { why: "only members receive sealing keys".to_owned() };
         }
         match lock(&self.inner.keys).find(id) {
             Some(key) => {
                 tracing::info!(key = %id, node = to.node_id, name = %to.name, "sent the sealing key to a member");
-                MemberAnswer::SealingKey(key.clone())
+                MemberResponse::SealingKey(key.clone())
             }
-            None => MemberAnswer::Refused { why: format!("this node lacks sealing key {id} itself") },
+            None => MemberResponse::Refused { why: format!("this node lacks sealing key {id} itself") },
         }
     }
 }
 
-impl MemberService for Authority {
+impl MemberService for ClusterCa {
     async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
-        let answer = match MemberRequest::decode(&request) {
+        let response = match MemberRequest::decode(&request) {
             Ok(request) => self.serve(&from, request).await,
-            Err(error) => MemberAnswer::Refused { why: error.to_string() },
+            Err(error) => MemberResponse::Refused { why: error.to_string() },
         };
-        Bytes::from(answer.encode())
+        Bytes::from(response.encode())
     }
 }
 
 /// Changes of the CA.
-impl Authority {
+impl ClusterCa {
     /// Writes the record of a new cluster into the replicated state, unless there is one. It is safe to repeat this.
-    pub async fn write_founding(&self, record: &CaRecord) -> Result<(), AuthorityError> {
+    pub async fn write_initial(&self, record: &CaRecord) -> Result<(), ClusterCaError> {
         match self.write(record, 0).await {
-            Ok(()) | Err(AuthorityError::Raced) => Ok(()),
+            Ok(()) | Err(ClusterCaError::Raced) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
     /// Creates the CA of a single-node cluster that was formed without one, and this node's certificate. A CA from a
     /// restored state is replaced, because its key was lost with the former cluster.
-    pub async fn found_late(&self, files: &IdentityFiles) -> Result<(), AuthorityError> {
+    pub async fn create_late(&self, files: &IdentityFiles) -> Result<(), ClusterCaError> {
         let before = self.stored()?.map_or(0, |stored| stored.index);
         let identity = self.inner.consensus.identity();
         let member = MemberId { cluster_id: identity.cluster_id, node_id: identity.node_id };
         let first = Subject { member, name: identity.name.clone(), hosts: Vec::new() };
-        let term = Term { now_ms: self.now_ms(), life: self.inner.life };
+        let term = IssuePeriod { now_ms: self.now_ms(), lifetime: self.inner.cert_lifetime };
         let this = self.clone();
-        let made = blocking(move || make(&mut lock(&this.inner.keys), &first, term)).await;
-        let NewAuthority { record, material } = made?;
+        let made = blocking(move || generate(&mut lock(&this.inner.keys), &first, term)).await;
+        let NewCa { record, material } = made?;
         // Written before the certificate is stored: after a crash in between, the node has no certificate and starts again.
         self.write(&record, before).await?;
         let (files, kept) = (files.clone(), material.clone());
@@ -360,35 +360,35 @@ impl Authority {
     }
 
     /// Asks the leader to begin a rotation of the CA. Returns the number of the next one.
-    pub async fn rotate(&self) -> Result<u64, AuthorityError> {
-        match self.ask_leader(&MemberRequest::Rotate).await? {
-            MemberAnswer::Rotating { number } => Ok(number),
-            _other => Err(AuthorityError::Answer { name: "the leader".to_owned() }),
+    pub async fn rotate(&self) -> Result<u64, ClusterCaError> {
+        match self.call_leader(&MemberRequest::Rotate).await? {
+            MemberResponse::Rotating { number } => Ok(number),
+            _other => Err(ClusterCaError::BadResponse { name: "the leader".to_owned() }),
         }
     }
 
     /// Returns the members that a rotation waits for, as the leader knows them.
-    pub async fn waiting(&self) -> Result<Vec<Waiting>, AuthorityError> {
-        match self.ask_leader(&MemberRequest::Progress).await? {
-            MemberAnswer::Progress { waiting } => Ok(waiting),
-            _other => Err(AuthorityError::Answer { name: "the leader".to_owned() }),
+    pub async fn waiting(&self) -> Result<Vec<PendingMember>, ClusterCaError> {
+        match self.call_leader(&MemberRequest::Progress).await? {
+            MemberResponse::Progress { waiting } => Ok(waiting),
+            _other => Err(ClusterCaError::BadResponse { name: "the leader".to_owned() }),
         }
     }
 
-    pub(super) fn note_waiting(&self, waiting: Vec<Waiting>) {
+    pub(super) fn set_waiting(&self, waiting: Vec<PendingMember>) {
         *lock(&self.inner.waiting) = waiting;
     }
 
     /// Creates the next CA on the leader. It is sealed with a new sealing key, so that knowing the old one is of no use.
-    async fn begin_rotation(&self) -> Result<u64, AuthorityError> {
-        let Stored { record, index } = self.stored()?.ok_or(AuthorityError::None)?;
+    async fn begin_rotation(&self) -> Result<u64, ClusterCaError> {
+        let StoredCa { record, index } = self.stored()?.ok_or(ClusterCaError::NoCa)?;
         if let Some(busy) = record.generations().iter().find(|generation| generation.stage != Stage::Active) {
-            return Err(RotationError::UnderWay { number: busy.number, stage: busy.stage }.into());
+            return Err(RotationError::InProgress { number: busy.number, stage: busy.stage }.into());
         }
         let old = self.unsealed(record.active())?;
         let next = Ca::create(self.cluster_id(), self.now_ms())?;
         let sealing_key = self.sealing_key_for_next()?;
-        self.keep_bridges(&record).await?;
+        self.store_bridges(&record).await?;
         let number = record.next_number();
         let generation = next.seal(self.cluster_id(), (number, Stage::Next), &sealing_key, Some(&old))?;
         self.write(&record.with_next(generation)?, index).await?;
@@ -399,14 +399,14 @@ impl Authority {
 
     /// Keeps the way from earlier CAs, which tokens and agents that are off may still know. The next CA replaces the record that
     /// has the newest bridge.
-    async fn keep_bridges(&self, record: &CaRecord) -> Result<(), AuthorityError> {
+    async fn store_bridges(&self, record: &CaRecord) -> Result<(), ClusterCaError> {
         let (key, value) = (BRIDGES_KEY.as_bytes(), record.encode_bridges());
         let index = self.inner.consensus.state().view()?.record(key)?.map_or(0, |(_, index)| index.get());
         let written = self.inner.consensus.propose(&WriteRecord { key, value: &value, index }).await?;
-        if written.outcome { Ok(()) } else { Err(AuthorityError::Raced) }
+        if written.outcome { Ok(()) } else { Err(ClusterCaError::Raced) }
     }
 
-    fn sealing_key_for_next(&self) -> Result<SealingKey, AuthorityError> {
+    fn sealing_key_for_next(&self) -> Result<SealingKey, ClusterCaError> {
         let mut keys = lock(&self.inner.keys);
         match keys.newest() {
             Some(newest) if keys.is_external() => Ok(newest.clone()),
@@ -419,18 +419,18 @@ impl Authority {
     }
 
     /// Writes the record, if `index` is still that of its last change.
-    pub(super) async fn write(&self, record: &CaRecord, index: u64) -> Result<(), AuthorityError> {
+    pub(super) async fn write(&self, record: &CaRecord, index: u64) -> Result<(), ClusterCaError> {
         let value = record.encode();
         let written = self.inner.consensus.propose(&WriteRecord { key: KEY.as_bytes(), value: &value, index }).await?;
-        if written.outcome { Ok(()) } else { Err(AuthorityError::Raced) }
+        if written.outcome { Ok(()) } else { Err(ClusterCaError::Raced) }
     }
 }
 
 /// Returns the hosts in a member's addresses, which clients use to reach it.
 pub(super) fn hosts_of(info: &NodeInfo) -> Vec<String> {
     let host = |address: &str| {
-        let authority = address.split_once("://").map_or(address, |(_, rest)| rest).split('/').next()?;
-        let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
+        let ca = address.split_once("://").map_or(address, |(_, rest)| rest).split('/').next()?;
+        let host = ca.rsplit_once(':').map_or(ca, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
         (!host.is_empty()).then(|| host.to_owned())
     };

@@ -4,7 +4,7 @@ use super::build::TransportError;
 use super::{NodeError, build};
 use crate::clock::Clock;
 use crate::cluster::entry;
-use crate::cluster::identity::{Authority, IdentityFiles, JoinSetup, JoinSetupParts, PeerPort};
+use crate::cluster::identity::{ClusterCa, IdentityFiles, JoinSetup, JoinSetupParts, PeerPort};
 use crate::cluster::token::Token;
 use crate::config::Config;
 use crate::peer::Transport;
@@ -15,50 +15,50 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// Pause between two reads of the state, for the CA of a new cluster or for the members.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the CA of a cluster that issues its own certificates.
-pub(super) fn of(
+pub(super) fn cluster_ca(
     config: &Config,
     transport: &Transport,
     consensus: &Consensus,
     clock: Clock,
-) -> Result<Option<Authority>, NodeError> {
-    let Some(tls) = transport.tls().filter(|_| config.has_own_authority()) else { return Ok(None) };
+) -> Result<Option<ClusterCa>, NodeError> {
+    let Some(tls) = transport.tls().filter(|_| config.has_own_ca()) else { return Ok(None) };
     let keys = match entry::sealing_keys(&config.storage.data_dir, config.cluster.sealing_key_file.as_deref()) {
         Ok(keys) => keys,
-        Err(source) if config.cluster.is_entered() => return Err(source.into()),
+        Err(source) if config.cluster.uses_init_or_join() => return Err(source.into()),
         Err(error) => {
             tracing::warn!(error = chain(&error), "other nodes cannot join this one with a token");
             return Ok(None);
         }
     };
-    let life = config.cluster.certificate_life;
-    Ok(Some(Authority::new(consensus.clone(), tls.clone(), keys, life, clock)))
+    let lifetime = config.cluster.certificate_life;
+    Ok(Some(ClusterCa::new(consensus.clone(), tls.clone(), keys, lifetime, clock)))
 }
 
 /// Waits, on the node that formed the cluster, until the CA is in the state. The token that other nodes hold is then stored
 /// as well.
-pub(super) async fn founded(
+pub(super) async fn wait_for_ca(
     consensus: &Consensus,
-    authority: &Authority,
+    ca: &ClusterCa,
     token: Option<&Token>,
     clock: Clock,
     stop: &CancellationToken,
 ) {
     // A cluster of one has no CA yet.
-    if !consensus.identity().is_founder || authority.tls().own_cert().is_none() {
+    if !consensus.identity().is_founder || ca.tls().own_cert().is_none() {
         return;
     }
     while !stop.is_cancelled() {
-        match authority.stored() {
+        match ca.stored() {
             // A stolen host has the token, and the cluster forgets its revocation when it expires.
             Ok(Some(stored)) if stored.record.active().number > 1 => return,
             Ok(Some(_)) if !consensus.status().members.is_empty() => break,
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "cannot read the cluster's CA"),
         }
-        stop.run_until_cancelled(tokio::time::sleep(LOOK)).await;
+        stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
     }
     if let Some(token) = token
         && let Err(error) = entry::register(consensus, token, clock.wall().as_millis()).await
@@ -71,25 +71,24 @@ pub(super) async fn founded(
 /// If the configuration says that others may join, the setup is completed now.
 pub(super) async fn join_setup(
     config: &Config,
-    authority: Option<&Authority>,
+    ca: Option<&ClusterCa>,
     port: PeerPort,
     tasks: &TaskTracker,
     stop: &CancellationToken,
 ) -> Result<Option<JoinSetup>, NodeError> {
     // With a certificate but without a port for other nodes, the node has created its CA only for tenants.
-    let lacks =
-        |authority: &&Authority| authority.tls().own_cert().is_none() || matches!(port, PeerPort::Closed { .. });
-    let Some(authority) = authority.filter(lacks) else { return Ok(None) };
+    let lacks = |ca: &&ClusterCa| ca.tls().own_cert().is_none() || matches!(port, PeerPort::Closed { .. });
+    let Some(ca) = ca.filter(lacks) else { return Ok(None) };
     let parts = JoinSetupParts {
-        authority: authority.clone(),
+        ca: ca.clone(),
         files: IdentityFiles::in_data_dir(&config.storage.data_dir),
         port,
         advertise: config.peer.advertise.clone(),
         address_file: build::address_file(config),
     };
     let setup = JoinSetup::new(parts, tasks.clone());
-    if config.cluster.is_entered() {
-        assert_alone(config, authority.consensus(), stop).await?;
+    if config.cluster.uses_init_or_join() {
+        assert_alone(config, ca.consensus(), stop).await?;
         let setup = setup.clone();
         tasks.spawn(async move {
             if let Err(error) = setup.complete().await {
@@ -107,7 +106,7 @@ pub(super) async fn join_setup(
 async fn assert_alone(config: &Config, consensus: &Consensus, stop: &CancellationToken) -> Result<(), NodeError> {
     while !stop.is_cancelled() {
         match consensus.status().members.len() {
-            0 => stop.run_until_cancelled(tokio::time::sleep(LOOK)).await,
+            0 => stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await,
             1 => return Ok(()),
             _several => {
                 return Err(TransportError::Lost { path: config.storage.data_dir.join("tls") }.into());

@@ -3,23 +3,23 @@
 //! If the client may not change or check an object, the whole transaction is refused. Objects that it may not read are left out of the
 //! results.
 
-use super::operation::Planned;
+use super::operation::PlannedOp;
 use crate::acl::Guard;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::ApiError;
-use crate::http::routes::catalog::rights;
+use crate::http::routes::catalog::permissions;
 use crate::http::routes::kv;
 use hyper::StatusCode;
 use konsul_state::{CatalogOp, CatalogRow, CatalogVerb, Level, Node, Resource, TxnFailure, TxnOp, TxnResult, View};
 
 /// Returns a failure for every operation that the client may not perform.
-pub(super) fn failures(guard: &Guard, view: &View, planned: &[Planned<'_>]) -> Result<Vec<TxnFailure>, ApiError> {
+pub(super) fn failures(guard: &Guard, view: &View, planned: &[PlannedOp<'_>]) -> Result<Vec<TxnFailure>, ApiError> {
     let mut failures = Vec::new();
-    if guard.is_open() {
+    if guard.allows_all() {
         return Ok(failures);
     }
     for (op, planned) in (0..).zip(planned) {
-        match allowed(guard, view, planned) {
+        match authorize(guard, view, planned) {
             Ok(()) => {}
             Err(denied) if matches!(denied.status(), StatusCode::FORBIDDEN | StatusCode::CONFLICT) => {
                 failures.push(TxnFailure { op, what: denied.to_string() })
@@ -32,44 +32,45 @@ pub(super) fn failures(guard: &Guard, view: &View, planned: &[Planned<'_>]) -> R
 
 /// Removes reads of objects that the client may not see, and returns the position of each remaining operation in the request. Such a read
 /// has no result. It must not fail either, because that would reveal whether the object exists.
-pub(super) fn visible<'o>(guard: &Guard, planned: Vec<Planned<'o>>) -> (Vec<Planned<'o>>, Vec<u32>) {
-    let is_visible = |planned: &Planned<'_>| match planned {
-        Planned::GetOrEmpty(key) | Planned::Op(TxnOp::Get { key }) => guard.shows_key(key),
-        Planned::Op(TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Get, row })) => match row {
+pub(super) fn visible<'o>(guard: &Guard, planned: Vec<PlannedOp<'o>>) -> (Vec<PlannedOp<'o>>, Vec<u32>) {
+    let is_visible = |planned: &PlannedOp<'_>| match planned {
+        PlannedOp::GetOrEmpty(key) | PlannedOp::Native(TxnOp::Get { key }) => guard.shows_key(key),
+        PlannedOp::Native(TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Get, row })) => match row {
             CatalogRow::Node(node) => guard.shows_node(node.name),
             CatalogRow::Service { node, service } => {
                 guard.shows_node(node) && (service.name.is_empty() || guard.shows_service(service.name))
             }
             CatalogRow::Check(check) => guard.shows_node(check.node),
         },
-        Planned::Op(_) | Planned::Fails { .. } => true,
+        PlannedOp::Native(_) | PlannedOp::Fails { .. } => true,
     };
     planned.into_iter().zip(0..).filter(|(planned, _)| is_visible(planned)).unzip()
 }
 
 /// Converts the positions in failures to those in the request.
-pub(super) fn placed(failures: Vec<TxnFailure>, places: &[u32]) -> Vec<TxnFailure> {
-    let place = |op: u32| usize::try_from(op).ok().and_then(|op| places.get(op).copied()).unwrap_or(op);
+pub(super) fn remap_positions(failures: Vec<TxnFailure>, positions: &[u32]) -> Vec<TxnFailure> {
+    let place = |op: u32| usize::try_from(op).ok().and_then(|op| positions.get(op).copied()).unwrap_or(op);
     failures.into_iter().map(|failure| TxnFailure { op: place(failure.op), ..failure }).collect()
 }
 
 /// Returns a failure for every operation that would give a host the id or the name of another one without the permission for it.
-pub(super) async fn identities(
+pub(super) async fn identity_failures(
     context: &Context,
     request: &ApiRequest<'_>,
     ops: &[TxnOp<'_>],
 ) -> Result<Vec<TxnFailure>, ApiError> {
-    let written: Vec<(u32, &Node<'_>)> = (0..).zip(ops).filter_map(|(op, step)| Some((op, written(step)?))).collect();
+    let written: Vec<(u32, &Node<'_>)> =
+        (0..).zip(ops).filter_map(|(op, step)| Some((op, written_node(step)?))).collect();
     let nodes: Vec<&Node<'_>> = written.iter().map(|(_, node)| *node).collect();
     let mut failures = Vec::new();
-    for (node, error) in rights::new_identities(context, request, &nodes).await? {
+    for (node, error) in permissions::new_identities(context, request, &nodes).await? {
         let ops = written.iter().filter(|(_, written)| std::ptr::eq(*written, node)).map(|(op, _)| *op);
         failures.extend(ops.map(|op| TxnFailure { op, what: error.to_string() }));
     }
     Ok(failures)
 }
 
-fn written<'o>(op: &'o TxnOp<'o>) -> Option<&'o Node<'o>> {
+fn written_node<'o>(op: &'o TxnOp<'o>) -> Option<&'o Node<'o>> {
     match op {
         TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Set | CatalogVerb::Cas(_), row: CatalogRow::Node(node) }) => {
             Some(node)
@@ -78,16 +79,16 @@ fn written<'o>(op: &'o TxnOp<'o>) -> Option<&'o Node<'o>> {
     }
 }
 
-fn allowed(guard: &Guard, view: &View, planned: &Planned<'_>) -> Result<(), ApiError> {
+fn authorize(guard: &Guard, view: &View, planned: &PlannedOp<'_>) -> Result<(), ApiError> {
     let key = |key: &[u8], level| Ok(guard.require(Resource::Key, key, level)?);
     let op = match planned {
-        Planned::Op(op) => op,
-        Planned::GetOrEmpty(_) => return Ok(()),
+        PlannedOp::Native(op) => op,
+        PlannedOp::GetOrEmpty(_) => return Ok(()),
         // It counts as a write, as in Consul. An invalid `lock` gets into the log, so that the other operations report their errors.
-        Planned::Fails { key: name, .. } => return key(name, Level::Write),
+        PlannedOp::Fails { key: name, .. } => return key(name, Level::Write),
     };
     match op {
-        TxnOp::Write(write) => kv::may(guard, write),
+        TxnOp::Write(write) => kv::authorize(guard, write),
         TxnOp::Lock(lock) => key(lock.key, Level::Write),
         TxnOp::CheckIndex { key: name, .. } | TxnOp::CheckSession { key: name, .. } => key(name, Level::Read),
         // As in Consul: a client that checks whether a key is free intends to create it.
@@ -96,16 +97,20 @@ fn allowed(guard: &Guard, view: &View, planned: &Planned<'_>) -> Result<(), ApiE
         TxnOp::Catalog(CatalogOp { row, .. }) => match row {
             CatalogRow::Node(node) => {
                 guard.require(Resource::Node, node.name.as_bytes(), Level::Write)?;
-                written(op).map_or(Ok(()), |node| rights::of_identity(guard, view, node))
+                written_node(op).map_or(Ok(()), |node| permissions::authorize_identity(guard, view, node))
             }
-            CatalogRow::Service { node, service } => rights::of_service(guard, view, node, service.id, service.name),
-            CatalogRow::Check(check) => rights::of_check(guard, view, check.node, (check.id, check.service_id)),
+            CatalogRow::Service { node, service } => {
+                permissions::authorize_service(guard, view, node, service.id, service.name)
+            }
+            CatalogRow::Check(check) => {
+                permissions::authorize_check(guard, view, check.node, (check.id, check.service_id))
+            }
         },
     }
 }
 
 /// Returns whether the client may read this result.
-pub(super) fn shows(guard: &Guard, result: &TxnResult) -> bool {
+pub(super) fn may_read(guard: &Guard, result: &TxnResult) -> bool {
     match result {
         TxnResult::Key(entry) => guard.shows_key(&entry.key),
         // A row that cannot be decoded causes an error when it is written.

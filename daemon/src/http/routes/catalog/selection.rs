@@ -2,7 +2,7 @@
 
 use crate::http::context::ApiRequest;
 use crate::http::route::Param;
-use crate::prepared_query::near::{Near, Vantage};
+use crate::prepared_query::near::{ClientLocation, Near};
 use konsul_state::{Instance, Node, Service};
 
 pub(crate) const TAG: Param = Param::new("tag", "Only instances with this tag; if repeated, with all of them.");
@@ -19,7 +19,7 @@ pub(crate) const CACHED: Param =
 
 /// The tags and metadata that a service and its host must have.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Choice {
+pub(crate) struct Selection {
     tags: Vec<String>,
     node_meta: Vec<(String, String)>,
     /// The order that the client requests; `None`: by host name.
@@ -27,21 +27,21 @@ pub(crate) struct Choice {
 }
 
 /// Returns the location of the client, from which distances are measured.
-pub(crate) fn vantage(request: &ApiRequest<'_>) -> Vantage {
-    Vantage { host: request.node_name.into(), client: request.client.address() }
+pub(crate) fn client_location(request: &ApiRequest<'_>) -> ClientLocation {
+    ClientLocation { host: request.node_name.into(), client: request.client.address() }
 }
 
-impl Choice {
-    pub(crate) fn of(request: &ApiRequest<'_>) -> Choice {
+impl Selection {
+    pub(crate) fn of(request: &ApiRequest<'_>) -> Selection {
         let meta = |text: String| match text.split_once(':') {
             Some((name, value)) => (name.to_owned(), value.to_owned()),
             None => (text, String::new()),
         };
         let near = request.query.texts("near").next().filter(|near| !near.is_empty());
-        Choice {
+        Selection {
             tags: request.query.texts("tag").collect(),
             node_meta: request.query.texts("node-meta").map(meta).collect(),
-            near: near.map(|near| Near::of(&near, &vantage(request))),
+            near: near.map(|near| Near::of(&near, &client_location(request))),
         }
     }
 
@@ -49,17 +49,17 @@ impl Choice {
         !self.node_meta.is_empty()
     }
 
-    pub(crate) fn has_node(&self, node: &Node<'_>) -> bool {
+    pub(crate) fn matches_node(&self, node: &Node<'_>) -> bool {
         let meta = node.meta.as_deref().unwrap_or_default();
         self.node_meta.iter().all(|(name, value)| meta.contains(&(name, value)))
     }
 
     /// Returns whether both the host and the service match.
-    pub(crate) fn has(&self, instance: &Instance<'_>) -> bool {
-        self.has_node(&instance.node.value) && self.has_service(&instance.service.value)
+    pub(crate) fn matches(&self, instance: &Instance<'_>) -> bool {
+        self.matches_node(&instance.node.value) && self.matches_service(&instance.service.value)
     }
 
-    fn has_service(&self, service: &Service<'_>) -> bool {
+    fn matches_service(&self, service: &Service<'_>) -> bool {
         let tags = service.tags.as_deref().unwrap_or_default();
         self.tags.iter().all(|wanted| tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted)))
     }
@@ -70,19 +70,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_tags_and_all_metadata_have_to_be_there() {
+    fn an_instance_must_match_all_tags_and_metadata() {
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
-        let choice = Choice {
+        let choice = Selection {
             tags: texts(&["V1", "primary"]),
             node_meta: vec![("env".to_owned(), "prod".to_owned())],
             near: None,
         };
         let service = |tags: &[&'static str]| Service { tags: Some(tags.to_vec()), ..Service::default() };
-        assert!(choice.has_service(&service(&["primary", "v1", "x"])) && !choice.has_service(&service(&["v1"])));
-        assert!(!choice.has_service(&Service::default()) && Choice::default().has_service(&Service::default()));
+        assert!(
+            choice.matches_service(&service(&["primary", "v1", "x"])) && !choice.matches_service(&service(&["v1"]))
+        );
+        assert!(
+            !choice.matches_service(&Service::default()) && Selection::default().matches_service(&Service::default())
+        );
         let node = |value| Node { meta: Some(vec![("a", "b"), ("env", value)]), ..Node::default() };
         assert!(
-            choice.has_node(&node("prod")) && !choice.has_node(&node("Prod")) && !choice.has_node(&Node::default())
+            choice.matches_node(&node("prod"))
+                && !choice.matches_node(&node("Prod"))
+                && !choice.matches_node(&Node::default())
         );
     }
 }

@@ -7,18 +7,18 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
 /// The page of the API.
-pub(super) const PAGE: &str = include_str!("../../../../docs/api.md");
+pub(super) const API_PAGE: &str = include_str!("../../../../docs/api.md");
 
 /// The start of a comment. No example has it in a value.
 const COMMENT: &str = "  // ";
 /// Begins the comment of a field that can be `null` or missing.
 const OPTIONAL: &str = "optional";
 /// Begins the comment of an object whose fields have other names in other responses. The object can be `null` or missing.
-const ANY_NAME: &str = "any name";
+const ANY_NAME_MARKER: &str = "any name";
 
 /// Returns the sections about routes by their headings, such as `GET /v1/kv/{key}`.
 pub(super) fn sections() -> BTreeMap<&'static str, &'static str> {
-    PAGE.split("\n### ").skip(1).filter_map(|section| section.split_once('\n')).collect()
+    API_PAGE.split("\n### ").skip(1).filter_map(|section| section.split_once('\n')).collect()
 }
 
 /// Returns OpenAPI's `content` of the responses in a section.
@@ -27,12 +27,12 @@ pub(super) fn content(section: &str) -> Map<String, Value> {
     let block = block.map_or(String::new(), |(block, _)| block.replace("\\\n", ""));
     let mut schemas: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
     for example in block.split("\n$ ") {
-        let (command, answer) = example.split_once('\n').unwrap_or((example, ""));
+        let (command, response) = example.split_once('\n').unwrap_or((example, ""));
         // A comment in the first line describes the whole response.
-        let comment = answer.lines().next().and_then(|line| line.strip_prefix('{')?.strip_prefix(COMMENT));
-        let (media_type, schema) = match parsed(answer) {
-            Some(answer) => ("application/json", schema(&answer, comment.unwrap_or_default())),
-            None if !answer.is_empty() => ("text/plain", json!({ "type": "string" })),
+        let comment = response.lines().next().and_then(|line| line.strip_prefix('{')?.strip_prefix(COMMENT));
+        let (media_type, schema) = match parse_example(response) {
+            Some(response) => ("application/json", schema(&response, comment.unwrap_or_default())),
+            None if !response.is_empty() => ("text/plain", json!({ "type": "string" })),
             None if command.contains("--output ") => {
                 ("application/octet-stream", json!({ "type": "string", "format": "binary" }))
             }
@@ -51,8 +51,8 @@ pub(super) fn content(section: &str) -> Map<String, Value> {
 }
 
 /// Reads a response in JSON. Comments become a part of the names that they describe.
-fn parsed(answer: &str) -> Option<Value> {
-    let lines = answer.lines().map(|line| {
+fn parse_example(response: &str) -> Option<Value> {
+    let lines = response.lines().map(|line| {
         let Some((json, comment)) = line.split_once(COMMENT) else { return line.to_owned() };
         let Some((before, value)) = json.split_once("\": ") else { return json.to_owned() };
         format!("{before}{COMMENT}{comment}\": {value}")
@@ -60,7 +60,7 @@ fn parsed(answer: &str) -> Option<Value> {
     serde_json::from_str(&lines.collect::<String>()).ok()
 }
 
-/// Splits the name of a field as [`parsed`] returns it.
+/// Splits the name of a field as [`parse_example`] returns it.
 fn name_and_comment(name: &str) -> (&str, &str) {
     name.split_once(COMMENT).unwrap_or((name, ""))
 }
@@ -77,25 +77,25 @@ fn schema(example: &Value, comment: &str) -> Value {
             let item = items.first().map_or_else(|| json!({ "type": "string" }), |item| schema(item, ""));
             json!({ "type": "array", "items": item })
         }
-        Value::Object(members) if comment.starts_with(ANY_NAME) => {
+        Value::Object(fields) if comment.starts_with(ANY_NAME_MARKER) => {
             let of = |(name, value): (&String, &Value)| schema(value, name_and_comment(name).1);
-            json!({ "type": "object", "additionalProperties": members.iter().next().map_or_else(|| json!({}), of) })
+            json!({ "type": "object", "additionalProperties": fields.iter().next().map_or_else(|| json!({}), of) })
         }
-        Value::Object(members) => object(members),
+        Value::Object(fields) => object(fields),
     };
-    let about = comment.trim_start_matches(OPTIONAL).trim_start_matches(ANY_NAME).trim_start_matches(": ");
+    let about = comment.trim_start_matches(OPTIONAL).trim_start_matches(ANY_NAME_MARKER).trim_start_matches(": ");
     if !about.is_empty() {
         schema["description"] = json!(about);
     }
     schema
 }
 
-fn object(members: &Map<String, Value>) -> Value {
+fn object(fields: &Map<String, Value>) -> Value {
     let (mut properties, mut required) = (Map::new(), Vec::new());
-    for (name, value) in members {
+    for (name, value) in fields {
         let (name, comment) = name_and_comment(name);
         let mut schema = schema(value, comment);
-        if comment.starts_with(OPTIONAL) || comment.starts_with(ANY_NAME) {
+        if comment.starts_with(OPTIONAL) || comment.starts_with(ANY_NAME_MARKER) {
             schema["nullable"] = json!(true);
         } else {
             required.push(name);

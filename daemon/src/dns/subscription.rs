@@ -8,7 +8,7 @@
 
 use super::config::{DnsOverrides, UdpLimits};
 use super::message::{self, Transport};
-use super::records::{Entry, Owner, Record, Reply, Tail, Target};
+use super::records::{Entry, Owner, Record, Reply, Suffix, Target};
 use bytes::BytesMut;
 use hickory_proto::op::Query;
 use konsul_state::{
@@ -141,7 +141,7 @@ pub(super) fn encode_reply(reply: &Reply) -> Vec<u8> {
     }
     reply.entries.put(&mut out);
     reply.authority.put(&mut out);
-    reply.notes.put(&mut out);
+    reply.optional.put(&mut out);
     out.into_vec()
 }
 
@@ -153,11 +153,11 @@ fn read_reply(from: &mut Reader<'_>) -> Result<Reply, DecodeError> {
         is_ordered: from.bool("order")?,
         entries: Decode::get(from, "entries")?,
         authority: Decode::get(from, "authority")?,
-        notes: Decode::get(from, "notes")?,
-        can_be_kept: true,
+        optional: Decode::get(from, "notes")?,
+        is_cacheable: true,
     };
     let is_in_record = |entry: &Entry| {
-        let end = entry.target.map_or(Some(0), |target| target.at.checked_add(target.head));
+        let end = entry.target.map_or(Some(0), |target| target.at.checked_add(target.prefix_bytes));
         end.is_some_and(|end| end <= entry.record.body.len())
     };
     if !reply.entries.iter().chain(&reply.authority).all(is_in_record) {
@@ -195,8 +195,8 @@ fields!(DnsOverrides {
     marks_truncated
 });
 fields!(Entry { record, chain, target, glue });
-fields!(Target { at, head, tail });
-variants!(Tail { 0 => Address, 1 => Node });
+fields!(Target { at, prefix_bytes, suffix });
+variants!(Suffix { 0 => Address, 1 => Node });
 fields!(Record { owner, body });
 variants!(Owner { 0 => Question, 1 => Target, 2 => Name(name) });
 
@@ -211,15 +211,15 @@ mod tests {
         let entry = Entry {
             record: record(Owner::Question, b"srv record"),
             chain: vec![record(Owner::Name(b"\x01a\0".as_slice().into()), b"address")],
-            target: Some(Target { at: 2, head: 3, tail: Tail::Address }),
+            target: Some(Target { at: 2, prefix_bytes: 3, suffix: Suffix::Address }),
             glue: vec![record(Owner::Target, b"glue")],
         };
-        let notes = vec![record(Owner::Question, b"text")];
-        Reply { entries: vec![entry.clone()], authority: vec![entry], notes, ..Reply::of(ResponseCode::NXDomain) }
+        let optional = vec![record(Owner::Question, b"text")];
+        Reply { entries: vec![entry.clone()], authority: vec![entry], optional, ..Reply::of(ResponseCode::NXDomain) }
     }
 
     #[test]
-    fn an_answer_survives_the_wire() {
+    fn an_answer_round_trips() {
         let source = Source { state: Index::new(9), has_leader: true, lag_ms: 3, max_stale_ms: Some(5) };
         let frames = [None, Some(source)].map(|source| {
             let mut out = Vec::new();
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_taken_apart_wherever_they_were_cut() {
+    fn frames_are_reassembled_from_any_split() {
         let mut sent = Vec::new();
         for frame in [&b"first"[..], b"", b"second"] {
             put_frame(&mut sent, frame.to_vec());

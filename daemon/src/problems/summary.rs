@@ -11,7 +11,7 @@ const MAINTENANCE_MS_MAX: u64 = 24 * 3_600_000;
 const NAMES_MAX: usize = 3;
 
 /// What the client learns.
-pub(super) struct Answer {
+pub(super) struct Summary {
     pub(super) headline: String,
     pub(super) problems: Vec<Problem>,
     pub(super) planned: Vec<Problem>,
@@ -34,10 +34,10 @@ struct Effects {
     others: Vec<String>,
 }
 
-impl Answer {
+impl Summary {
     /// `found`: the problems that the client may see.
-    pub(super) fn of(mut found: Vec<Problem>, gaps: &Gaps, now_ms: u64) -> Answer {
-        explain(&mut found);
+    pub(super) fn of(mut found: Vec<Problem>, gaps: &Gaps, now_ms: u64) -> Summary {
+        link_causes(&mut found);
         let is_planned = |problem: &Problem| {
             let lasts_ms = problem.since.map_or(0, |since| now_ms.saturating_sub(since));
             problem.kind == ProblemKind::Maintenance
@@ -50,12 +50,12 @@ impl Answer {
             (explained_by.is_some(), problem.severity, Reverse(*explains), problem.kind)
         };
         problems.sort_by(|a, b| order(a).cmp(&order(b)).then_with(|| a.id.cmp(&b.id)));
-        Answer { headline: headline(&problems, &planned, gaps), problems, planned }
+        Summary { headline: headline(&problems, &planned, gaps), problems, planned }
     }
 }
 
 /// Connects each problem with its cause, and completes its words. A cause is as severe as the worst problem that it explains.
-fn explain(problems: &mut [Problem]) {
+fn link_causes(problems: &mut [Problem]) {
     let ids: BTreeSet<String> = problems.iter().map(|problem| problem.id.clone()).collect();
     let mut effects: BTreeMap<String, Effects> = BTreeMap::new();
     for problem in problems.iter_mut() {
@@ -67,7 +67,7 @@ fn explain(problems: &mut [Problem]) {
         known.worst = known.worst.into_iter().chain([problem.severity]).min();
         match problem.kind {
             ProblemKind::Service if problem.severity == Severity::Critical => known.down.push(problem.name.clone()),
-            _ => known.others.push(what(problem)),
+            _ => known.others.push(describe(problem)),
         }
     }
     for problem in problems {
@@ -76,7 +76,7 @@ fn explain(problems: &mut [Problem]) {
         problem.severity = problem.severity.min(effects.worst.unwrap_or(problem.severity));
         let down = (!effects.down.is_empty()).then(|| are_down(&effects.down));
         let consequences: Vec<String> = down.into_iter().chain(effects.others).collect();
-        problem.explanation.title = what(problem);
+        problem.explanation.title = describe(problem);
         if !consequences.is_empty() {
             problem.explanation.title = format!("{}: {}", problem.explanation.title, consequences.join(", "));
         }
@@ -94,12 +94,12 @@ fn are_down(services: &[String]) -> String {
     match services {
         [one] => format!("{one} is down"),
         _ if services.len() > NAMES_MAX => format!("{} services are down", services.len()),
-        _ => format!("{} are down", listed(services)),
+        _ => format!("{} are down", join_names(services)),
     }
 }
 
 /// Returns "n1", "n1 and n2", or "n1, n2, n3 and others".
-fn listed(names: &[String]) -> String {
+fn join_names(names: &[String]) -> String {
     match names {
         [] => String::new(),
         [one] => one.clone(),
@@ -109,9 +109,9 @@ fn listed(names: &[String]) -> String {
 }
 
 /// Says what fails, and on which hosts.
-fn what(problem: &Problem) -> String {
+fn describe(problem: &Problem) -> String {
     let Problem { kind, severity, name, hosts, count, total, text, .. } = problem;
-    let on = if hosts.is_empty() { String::new() } else { format!(" on {}", listed(hosts)) };
+    let on = if hosts.is_empty() { String::new() } else { format!(" on {}", join_names(hosts)) };
     match (kind, severity) {
         (ProblemKind::Service, Severity::Critical) => format!("{name} is down{on}"),
         (ProblemKind::Service, Severity::Warning) => {
@@ -137,13 +137,13 @@ fn headline(problems: &[Problem], planned: &[Problem], gaps: &Gaps) -> String {
     let Some(first) = causes.first() else { return without_problem(planned, gaps) };
     let is_down = |problem: &&&Problem| (problem.kind, problem.severity) == (ProblemKind::Service, Severity::Critical);
     let down: Vec<String> = causes.iter().filter(is_down).map(|problem| problem.name.clone()).collect();
-    let (text, told) = if is_down(&first) && down.len() > 1 {
+    let (text, reported) = if is_down(&first) && down.len() > 1 {
         (are_down(&down), down.len())
     } else {
         (first.explanation.title.clone(), 1)
     };
     let text = text.strip_prefix("the ").map_or_else(|| text.clone(), |rest| format!("The {rest}"));
-    match to_u64(causes.len() - told) {
+    match to_u64(causes.len() - reported) {
         0 => text,
         1 => format!("{text}, and 1 more problem"),
         more => format!("{text}, and {more} more problems"),

@@ -1,28 +1,30 @@
 //! Creates the CA of a new cluster, and the certificate of its first node.
 
 use super::files::{IdentityError, IdentityFiles};
-use crate::cluster::ca::{self, Ca, CaError, CaRecord, SealingError, SealingKey, SealingKeys, Stage, Subject, Term};
+use crate::cluster::ca::{
+    self, Ca, CaError, CaRecord, IssuePeriod, SealingError, SealingKey, SealingKeys, Stage, Subject,
+};
 use crate::tls::Material;
 
 /// The reason why no CA was created.
 #[derive(Debug, thiserror::Error)]
-pub enum FoundError {
+pub enum CreateCaError {
     #[error("create the certificate authority of the new cluster")]
     Ca(#[from] CaError),
     #[error("create its sealing key")]
     Sealing(#[from] SealingError),
     #[error("write it")]
-    Keep(#[from] IdentityError),
+    Store(#[from] IdentityError),
 }
 
 /// A new CA, and the certificate that it signed for the first node.
-pub(super) struct NewAuthority {
+pub(super) struct NewCa {
     pub(super) record: CaRecord,
     pub(super) material: Material,
 }
 
 /// Creates both in memory. Only the sealing key is on disk when this returns.
-pub(super) fn make(keys: &mut SealingKeys, first: &Subject, term: Term) -> Result<NewAuthority, FoundError> {
+pub(super) fn generate(keys: &mut SealingKeys, first: &Subject, term: IssuePeriod) -> Result<NewCa, CreateCaError> {
     let cluster_id = first.member.cluster_id;
     let sealing_key = match keys.newest() {
         Some(newest) => newest.clone(),
@@ -32,24 +34,24 @@ pub(super) fn make(keys: &mut SealingKeys, first: &Subject, term: Term) -> Resul
             fresh
         }
     };
-    let authority = Ca::create(cluster_id, term.now_ms)?;
-    let record = CaRecord::founded(authority.seal(cluster_id, (1, Stage::Active), &sealing_key, None)?);
-    let (key, csr) = ca::request()?;
-    let chain = vec![authority.issue(&csr, first, term)?];
+    let ca = Ca::create(cluster_id, term.now_ms)?;
+    let record = CaRecord::founded(ca.seal(cluster_id, (1, Stage::Active), &sealing_key, None)?);
+    let (key, csr) = ca::new_csr()?;
+    let chain = vec![ca.issue(&csr, first, term)?];
     let material = Material { chain, key: key.into(), roots: record.roots(), cross_signed: Vec::new() };
-    Ok(NewAuthority { record, material })
+    Ok(NewCa { record, material })
 }
 
 /// Creates the CA of a new cluster and the certificate of its first node. When this returns, everything is on disk:
 /// the sealing key, the sealed CA (until the replicated state contains it, see [`super::IdentityRenewer`]) and the identity.
 /// After a crash this can be repeated from the beginning.
-pub fn found(
+pub fn create_ca(
     files: &IdentityFiles,
     keys: &mut SealingKeys,
     first: &Subject,
-    term: Term,
-) -> Result<Material, FoundError> {
-    let NewAuthority { record, material } = make(keys, first, term)?;
+    term: IssuePeriod,
+) -> Result<Material, CreateCaError> {
+    let NewCa { record, material } = generate(keys, first, term)?;
     files.store_founding(&record)?;
     files.store(&material)?;
     Ok(material)
@@ -62,14 +64,14 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_founder_has_all_it_needs_on_disk_and_no_key_of_the_authority_in_the_clear() {
+    fn a_new_ca_is_stored_completely_with_its_key_sealed() {
         let dir = tempfile::tempdir().unwrap();
         let files = IdentityFiles::in_data_dir(dir.path());
         let mut keys = SealingKeys::in_data_dir(dir.path()).unwrap();
         let first =
             Subject { member: MemberId { cluster_id: [7; 16], node_id: 1 }, name: "n1".to_owned(), hosts: Vec::new() };
-        let term = Term { now_ms: 1_800_000_000_000, life: Duration::from_secs(3600) };
-        let made = found(&files, &mut keys, &first, term).unwrap();
+        let term = IssuePeriod { now_ms: 1_800_000_000_000, lifetime: Duration::from_secs(3600) };
+        let made = create_ca(&files, &mut keys, &first, term).unwrap();
         let record = files.load_founding().unwrap().unwrap();
         let keys = SealingKeys::in_data_dir(dir.path()).unwrap();
         let sealing_key = keys.find(record.active().sealing_key).unwrap();

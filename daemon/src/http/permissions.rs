@@ -5,7 +5,7 @@
 //! while access control is off, because this node may not know yet that it was switched on.
 
 use crate::acl::{Access, Caller, Guard, Principal};
-use crate::http::config::{Host, USUAL_SOCKET};
+use crate::http::config::{DEFAULT_ADMIN_SOCKET, Host};
 use crate::http::context::{ApiRequest, Context, NodeState};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::ApiError;
@@ -24,26 +24,26 @@ use std::time::Duration;
 use uuid::Uuid;
 
 /// The secret of the token that applies to clients without a token. Some clients send it.
-const ANYBODY: &[u8] = b"anonymous";
+const ANONYMOUS_SECRET: &[u8] = b"anonymous";
 const TOKEN: &str = "x-consul-token";
 const BEARER: &[u8] = b"bearer ";
 
 /// How often a change is checked again because other clients lost permissions at the same time.
 const TRIES_MAX: u32 = 20;
 /// How long this node may take to apply the entry that revoked the permissions.
-const APPLY_MAX: Duration = Duration::from_secs(1);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the identity of the client.
-pub(crate) fn who(client: &Client, query: &QueryString<'_>, headers: &HeaderMap) -> Principal {
+pub(crate) fn principal(client: &Client, query: &QueryString<'_>, headers: &HeaderMap) -> Principal {
     if matches!(client, Client::Local(_)) {
         return Principal::Administrator;
     }
-    token(query, headers).map_or(Principal::Anybody, |token| Principal::Bearer(hash(token)))
+    token(query, headers).map_or(Principal::Anonymous, |token| Principal::Bearer(hash(token)))
 }
 
 /// Returns the token that a client sends. The first one counts, in the order parameter, header, bearer token, even if it is invalid.
 pub(crate) fn token<'a>(query: &'a QueryString<'_>, headers: &'a HeaderMap) -> Option<&'a [u8]> {
-    sent_token(query, headers).filter(|token| *token != ANYBODY)
+    sent_token(query, headers).filter(|token| *token != ANONYMOUS_SECRET)
 }
 
 fn sent_token<'a>(query: &'a QueryString<'_>, headers: &'a HeaderMap) -> Option<&'a [u8]> {
@@ -70,7 +70,7 @@ pub(crate) fn with_default_token(
     let applies = match client {
         Client::Remote(_) | Client::Encrypted(..) => true,
         // The admin socket of an agent has no permissions for the data of the cluster.
-        Client::Local(_) => matches!(node, NodeState::Agent(_)) && is_about_data(route),
+        Client::Local(_) => matches!(node, NodeState::Agent(_)) && is_data_route(route),
         Client::Agent(_) => false,
     };
     if !applies || sent_token(query, headers).is_some() {
@@ -83,10 +83,10 @@ pub(crate) fn with_default_token(
 }
 
 /// Returns whether a route concerns the data of the cluster. The others have to work for administrators even with an invalid default token.
-fn is_about_data(route: &Route) -> bool {
+fn is_data_route(route: &Route) -> bool {
     matches!(route.handler, Handler::Query(_) | Handler::Member(_))
-        && !matches!(route.acl, Acl::Nothing | Acl::AgentHost | Acl::Administrator)
-        && right(route.acl).is_none()
+        && !matches!(route.acl, Acl::Public | Acl::AgentHost | Acl::Administrator)
+        && required_permission(route.acl).is_none()
 }
 
 /// Returns the hash by which the state identifies a secret.
@@ -95,16 +95,16 @@ pub(crate) fn hash(secret: &[u8]) -> [u8; 32] {
 }
 
 /// Returns the permission that a route needs as a whole, or `None` if the permission depends on the request.
-pub(crate) fn right(acl: Acl) -> Option<(Resource, Level)> {
+pub(crate) fn required_permission(acl: Acl) -> Option<(Resource, Level)> {
     let (resource, level) = match acl {
         Acl::Read(resource) => (resource, Level::Read),
         Acl::Write(resource) => (resource, Level::Write),
         Acl::Management => (Resource::Acl, Level::Write),
-        Acl::Nothing
+        Acl::Public
         | Acl::AgentHost
         | Acl::Administrator
         | Acl::OwnToken
-        | Acl::Operations
+        | Acl::PerOperation
         | Acl::CatalogRead
         | Acl::CatalogWrite => {
             return None;
@@ -117,41 +117,41 @@ impl Context {
     /// Returns the permissions of the client, as far as this node knows them.
     pub(crate) fn guard(&self, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
         let view = self.cluster.consensus.state().view()?;
-        Ok(self.cluster.access.guard(request.asker, &view)?)
+        Ok(self.cluster.access.guard(request.caller, &view)?)
     }
 
     /// Returns the permissions of the client, including every change of permissions that was acknowledged before this request.
     pub(crate) async fn fresh_guard(&self, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
         // An error may be due to a token that this node does not know yet.
         if let Ok(guard) = self.guard(request)
-            && guard.is_open()
+            && guard.allows_all()
         {
             return Ok(guard);
         }
         let view = self.view(Consistency::Leader).await?;
-        Ok(self.cluster.access.guard(request.asker, &view)?)
+        Ok(self.cluster.access.guard(request.caller, &view)?)
     }
 
     /// Reads the permissions of the client through the leader, even if access control is off as far as this node knows. It may have been
     /// switched on since.
-    async fn newest_guard(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
+    async fn leader_guard(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
         // Without a leader, operators must still be able to save the data of this node, with the permissions that it knows.
-        if route.writes == Writes::No && !self.contact().known_leader {
+        if route.writes == Writes::No && !self.leader_contact().known_leader {
             return self.guard(request);
         }
         if matches!(request.client, Client::Local(_)) {
             return self.fresh_guard(request).await;
         }
         match self.cluster.consensus.permit(Consistency::Leader).await {
-            Ok(permit) => Ok(self.cluster.access.guard(request.asker, &self.cluster.consensus.view(&permit)?)?),
+            Ok(permit) => Ok(self.cluster.access.guard(request.caller, &self.cluster.consensus.view(&permit)?)?),
             // If access control is off here, clients can still use requests that only concern this node. The cluster cannot change without
             // a leader.
-            Err(error) => Some(self.guard(request)?).filter(Guard::is_open).ok_or_else(|| error.into()),
+            Err(error) => Some(self.guard(request)?).filter(Guard::allows_all).ok_or_else(|| error.into()),
         }
     }
 
     /// Refuses a client that lacks the permission for the route as a whole. If the permission depends on names, the handler checks it.
-    /// Returns the index of the permissions that were checked, for [`Context::admit_answer`].
+    /// Returns the index of the permissions that were checked, for [`Context::admit_response`].
     pub(crate) async fn admit(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Index, ApiError> {
         if route.acl == Acl::AgentHost && request.client.agent().is_none() {
             return Err(ApiError::forbidden("only an agent may send this request"));
@@ -159,47 +159,47 @@ impl Context {
         if route.acl == Acl::Administrator && matches!(request.client, Client::Remote(_) | Client::Encrypted(..)) {
             return Err(only_for_administrators(&self.host, "do this", ""));
         }
-        let Some((resource, level)) = right(route.acl) else { return Ok(Index::ZERO) };
+        let Some((resource, level)) = required_permission(route.acl) else { return Ok(Index::ZERO) };
         // During an outage, operators must be able to see the condition of the cluster.
-        let is_enough = level == Level::Read && !self.contact().known_leader;
+        let is_enough = level == Level::Read && !self.leader_contact().known_leader;
         let guard = if is_enough {
             self.guard(request)?
         } else if resource == Resource::Agent {
             self.fresh_guard(request).await?
         } else {
-            self.newest_guard(route, request).await?
+            self.leader_guard(route, request).await?
         };
-        self.judge(route, request, &guard)?;
+        self.authorize_route(route, request, &guard)?;
         Ok(guard.index())
     }
 
     /// Refuses the response to a read if the client has no permission for the route any more. The handler read the data after the client was
     /// admitted. A restore may have switched access control on in between, and the response would show what it protects. The state of this
     /// node is at least as new as the data in the response. `admitted`: the index of the permissions that were checked before.
-    pub(crate) fn admit_answer(
+    pub(crate) fn admit_response(
         &self,
         route: &Route,
         request: &ApiRequest<'_>,
         admitted: Index,
     ) -> Result<(), ApiError> {
         // The client of a change needs its result, and changes are checked again when they are applied.
-        if route.method != Method::Get || right(route.acl).is_none() {
+        if route.method != Method::Get || required_permission(route.acl).is_none() {
             return Ok(());
         }
         let guard = self.guard(request)?;
-        if guard.index() == admitted { Ok(()) } else { self.judge(route, request, &guard) }
+        if guard.index() == admitted { Ok(()) } else { self.authorize_route(route, request, &guard) }
     }
 
     /// Checks the permission for the route as a whole.
-    fn judge(&self, route: &Route, request: &ApiRequest<'_>, guard: &Guard) -> Result<(), ApiError> {
-        let Some((resource, level)) = right(route.acl) else { return Ok(()) };
+    fn authorize_route(&self, route: &Route, request: &ApiRequest<'_>, guard: &Guard) -> Result<(), ApiError> {
+        let Some((resource, level)) = required_permission(route.acl) else { return Ok(()) };
         let name = if resource == Resource::Agent { request.node_name } else { "" };
         if level == Level::Write && !matches!(request.client, Client::Local(_)) {
-            self.keep_to_hosts(request, guard, (resource, name))?;
+            self.restrict_to_admins(request, guard, (resource, name))?;
         }
         // Join tokens and restores could also be used to gain permissions later.
         if resource == Resource::Acl {
-            guard.require_strictly(level)?;
+            guard.require_acl(level)?;
         } else {
             guard.require(resource, name.as_bytes(), level)?;
         }
@@ -208,7 +208,7 @@ impl Context {
 
     /// Restricts the administration of new clusters from packages to the administrators of a host, until access control grants it to other
     /// clients. Clients of an agent always need a token for it.
-    fn keep_to_hosts(
+    fn restrict_to_admins(
         &self,
         request: &ApiRequest<'_>,
         guard: &Guard,
@@ -217,10 +217,10 @@ impl Context {
         if request.client.agent().is_none() && !self.cluster.consensus.state().view()?.is_local_admin_only()? {
             return Ok(());
         }
-        if guard.is_open() {
+        if guard.allows_all() {
             return Err(self.only_for_administrators(request, "do this", "; or switch access control on"));
         }
-        Ok(guard.insist(resource, name.as_bytes(), Level::Write)?)
+        Ok(guard.enforce(resource, name.as_bytes(), Level::Write)?)
     }
 
     /// Returns the error for a client that is no administrator of this node. A client of an agent has to use a server.
@@ -234,7 +234,7 @@ impl Context {
 
     /// Returns whether a request has something to change, such as an object to delete. If this node does not find it, looks again in a state
     /// with every acknowledged change. So a request without an effect adds no entry to the log.
-    pub(crate) async fn is_there(
+    pub(crate) async fn target_exists(
         &self,
         request: &ApiRequest<'_>,
         finds: impl Fn(&View) -> Result<bool, StateError>,
@@ -244,28 +244,35 @@ impl Context {
         }
         let view = self.view(Consistency::Leader).await?;
         // An unknown token is refused even if the request has no effect.
-        self.cluster.access.guard(request.asker, &view)?;
+        self.cluster.access.guard(request.caller, &view)?;
         Ok(finds(&view)?)
     }
 
     /// Describes the client for the audit.
-    pub(crate) fn who(&self, request: &ApiRequest<'_>) -> String {
+    pub(crate) fn audit_name(&self, request: &ApiRequest<'_>) -> String {
         let accessor = self.guard(request).ok().and_then(|guard| guard.accessor());
         match accessor.filter(|accessor| ![ANONYMOUS, [0; 16]].contains(accessor)) {
             Some(accessor) => format!("token {}", Uuid::from_bytes(accessor)),
-            None => request.client.who(),
+            None => request.client.audit_name(),
         }
     }
 
     /// Returns a proposer for the changes of this client.
-    pub(crate) fn changes(&self, request: &ApiRequest<'_>) -> Changes {
+    pub(crate) fn client_proposer(&self, request: &ApiRequest<'_>) -> ClientProposer {
         let (consensus, access) = (self.cluster.consensus.clone(), self.cluster.access.clone());
         let origin = match request.client {
             Client::Local(process) => Origin::User(process.uid),
             Client::Agent(host) => Origin::Host(Arc::clone(&host.name)),
             Client::Remote(_) | Client::Encrypted(..) => Origin::Host(request.node_name.into()),
         };
-        Changes { consensus, access, asker: request.asker, is_bound: false, origin, keep: KeepHistory::Usual }
+        ClientProposer {
+            consensus,
+            access,
+            caller: request.caller,
+            checks_at_apply: false,
+            origin,
+            keep_history: KeepHistory::Usual,
+        }
     }
 }
 
@@ -273,7 +280,7 @@ impl Context {
 /// and proxies also connect from 127.0.0.1.
 pub(crate) fn only_for_administrators(host: &Host, what: &str, or: &str) -> ApiError {
     let how = match host.admin_sockets().next().map(|socket| socket.address.as_str()) {
-        Some(USUAL_SOCKET) => "run it there with sudo".to_owned(),
+        Some(DEFAULT_ADMIN_SOCKET) => "run it there with sudo".to_owned(),
         Some(path) => format!("run it there as root or as the user of konsuld, with `--server unix://{path}`"),
         None => "this node has no admin socket, see `http.admin_socket`".to_owned(),
     };
@@ -282,15 +289,15 @@ pub(crate) fn only_for_administrators(host: &Host, what: &str, or: &str) -> ApiE
 
 /// Proposes changes on behalf of a client, if it has the permissions for them. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Changes {
+pub(crate) struct ClientProposer {
     consensus: Consensus,
     access: Access,
-    asker: Caller,
+    caller: Caller,
     /// Whether the conditions of `allows` must also hold when the change is applied, even for administrators.
-    is_bound: bool,
+    checks_at_apply: bool,
     origin: Origin,
     /// Whether the history keeps the old values of keys.
-    keep: KeepHistory,
+    keep_history: KeepHistory,
 }
 
 /// What is known of a client without a token.
@@ -303,24 +310,24 @@ enum Origin {
 }
 
 /// The result of a check of permissions.
-struct Judged {
+struct Authorization {
     /// The index of the newest change that revoked permissions.
-    known: Index,
+    revocation_index: Index,
     /// The accessor of the client's token.
     accessor: Option<[u8; 16]>,
 }
 
-impl Changes {
+impl ClientProposer {
     /// Sets whether the history keeps the old values of keys.
-    pub(crate) fn keeping(self, keep: KeepHistory) -> Changes {
-        Changes { keep, ..self }
+    pub(crate) fn with_history(self, keep_history: KeepHistory) -> ClientProposer {
+        ClientProposer { keep_history, ..self }
     }
 
     /// Describes the client for the history of keys; `None`: the cluster version has no history.
-    fn by(&self, accessor: Option<[u8; 16]>) -> Option<Attribution<'_>> {
+    fn author(&self, accessor: Option<[u8; 16]>) -> Option<Attribution<'_>> {
         let version = self.consensus.state().cluster_clock().cluster_version();
         // A command that needs the history names its author in any case, and is then refused because of the version.
-        if version < VERSION_OF_AGENTS && self.keep != KeepHistory::Required {
+        if version < VERSION_OF_AGENTS && self.keep_history != KeepHistory::Required {
             return None;
         }
         let author = match (accessor.filter(|accessor| ![ANONYMOUS, [0; 16]].contains(accessor)), &self.origin) {
@@ -329,18 +336,18 @@ impl Changes {
             (None, Origin::Host(name)) => Author::Node(name),
         };
         // Deletions must free space when it is short.
-        let is_short = self.keep == KeepHistory::Usual && !self.consensus.member_disks().has_history_space();
-        Some(Attribution { author, keep: if is_short { KeepHistory::Nothing } else { self.keep } })
+        let is_short = self.keep_history == KeepHistory::Usual && !self.consensus.member_disks().has_history_space();
+        Some(Attribution { author, keep: if is_short { KeepHistory::Nothing } else { self.keep_history } })
     }
 
     /// For changes of permissions: a change that is based on older data must not restore something that was deleted since.
-    pub(crate) fn bound(self) -> Changes {
-        Changes { is_bound: true, ..self }
+    pub(crate) fn checked_at_apply(self) -> ClientProposer {
+        ClientProposer { checks_at_apply: true, ..self }
     }
 
     /// Allows the change for any client, because the request contains its own proof.
-    pub(crate) fn for_anybody(self) -> Changes {
-        Changes { asker: Caller::of(Principal::Anybody), ..self }
+    pub(crate) fn for_any_client(self) -> ClientProposer {
+        ClientProposer { caller: Caller::of(Principal::Anonymous), ..self }
     }
 
     /// Proposes a change. `allows` checks whether the client may make it in the given state.
@@ -349,57 +356,57 @@ impl Changes {
         proposal: &P,
         allows: impl Fn(&Guard, &View) -> Result<(), ApiError>,
     ) -> Result<Committed<P::Outcome>, ApiError> {
-        self.propose_sharing(proposal, true, allows).await
+        self.propose_grouped(proposal, true, allows).await
     }
 
     /// `may_share` allows the command to share its log entry with those of other clients, if it supports that.
-    pub(crate) async fn propose_sharing<P: Proposal, E: From<ApiError> + From<ProposeError>>(
+    pub(crate) async fn propose_grouped<P: Proposal, E: From<ApiError> + From<ProposeError>>(
         &self,
         proposal: &P,
         may_share: bool,
         allows: impl Fn(&Guard, &View) -> Result<(), E>,
     ) -> Result<Committed<P::Outcome>, E> {
         let mut judged = match self.consensus.state().acl_enforcement() {
-            AclEnforcement::Impossible if !self.is_bound && self.keep != KeepHistory::Required => {
+            AclEnforcement::Impossible if !self.checks_at_apply && self.keep_history != KeepHistory::Required => {
                 return Ok(self.write(proposal, may_share).await?);
             }
-            AclEnforcement::Off { known: known_revocation } if !self.is_bound => {
-                Ok(Judged { known: known_revocation, accessor: None })
+            AclEnforcement::Off { known: revocation_index } if !self.checks_at_apply => {
+                Ok(Authorization { revocation_index, accessor: None })
             }
-            _ => self.judge(&self.consensus.state().view().map_err(ApiError::from)?, &allows),
+            _ => self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, &allows),
         };
         for _ in 0..TRIES_MAX {
             if judged.is_err() {
                 // This node may not know yet which permissions the client was granted.
                 let permit = self.consensus.permit(Consistency::Leader).await.map_err(ApiError::from)?;
-                judged = self.judge(&self.consensus.view(&permit).map_err(ApiError::from)?, &allows);
+                judged = self.authorize(&self.consensus.view(&permit).map_err(ApiError::from)?, &allows);
             }
-            let Judged { known: known_revocation, accessor } = judged?;
-            let checked = AclChecked { known_revocation, by: self.by(accessor), proposal };
+            let Authorization { revocation_index, accessor } = judged?;
+            let checked = AclChecked { known_revocation: revocation_index, by: self.author(accessor), proposal };
             let Committed { index, outcome } = self.write(&checked, may_share).await?;
             if let Some(outcome) = outcome {
                 return Ok(Committed { index, outcome });
             }
             let applied = self.consensus.watches().applied_at_least(index);
-            tokio::time::timeout(APPLY_MAX, applied).await.unwrap_or(());
-            judged = self.judge(&self.consensus.state().view().map_err(ApiError::from)?, &allows);
+            tokio::time::timeout(APPLY_TIMEOUT, applied).await.unwrap_or(());
+            judged = self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, &allows);
         }
         let text = "the permissions of clients change repeatedly; nothing was changed, try again".to_owned();
         Err(ApiError::conflict(text).into())
     }
 
     /// Checks the permissions of the client.
-    fn judge<E: From<ApiError>>(
+    fn authorize<E: From<ApiError>>(
         &self,
         view: &View,
         allows: &impl Fn(&Guard, &View) -> Result<(), E>,
-    ) -> Result<Judged, E> {
-        let guard = self.access.guard(self.asker, view).map_err(ApiError::from)?;
-        if self.is_bound || !guard.is_open() {
+    ) -> Result<Authorization, E> {
+        let guard = self.access.guard(self.caller, view).map_err(ApiError::from)?;
+        if self.checks_at_apply || !guard.allows_all() {
             allows(&guard, view)?;
         }
-        let known = view.revocation_index().map_err(ApiError::from)?;
-        Ok(Judged { known, accessor: guard.accessor() })
+        let revocation_index = view.revocation_index().map_err(ApiError::from)?;
+        Ok(Authorization { revocation_index, accessor: guard.accessor() })
     }
 
     async fn write<P: Proposal>(&self, proposal: &P, may_share: bool) -> Result<Committed<P::Outcome>, ProposeError> {
@@ -413,28 +420,28 @@ mod tests {
     use crate::http::protocol::client::Process;
 
     #[test]
-    fn the_first_token_counts_wherever_it_is() {
+    fn the_token_is_taken_from_parameter_then_header_then_bearer() {
         let remote = Client::Remote(([10, 0, 0, 1], 1).into());
         let bearer = |token: &[u8]| Principal::Bearer(hash(token));
         type Headers = &'static [(&'static str, &'static str)];
         let table: [(&str, Headers, Principal); 9] = [
-            ("", &[], Principal::Anybody),
+            ("", &[], Principal::Anonymous),
             ("token=a", &[("x-consul-token", "b")], bearer(b"a")),
             ("token=", &[("x-consul-token", "b"), ("authorization", "Bearer c")], bearer(b"b")),
             ("", &[("authorization", "Bearer c")], bearer(b"c")),
             ("", &[("authorization", "bearer  c ")], bearer(b"c")),
-            ("", &[("authorization", "Basic c")], Principal::Anybody),
-            ("", &[("authorization", "Bearer")], Principal::Anybody),
-            ("token=anonymous", &[("x-consul-token", "b")], Principal::Anybody),
-            ("stale", &[("x-consul-token", "")], Principal::Anybody),
+            ("", &[("authorization", "Basic c")], Principal::Anonymous),
+            ("", &[("authorization", "Bearer")], Principal::Anonymous),
+            ("token=anonymous", &[("x-consul-token", "b")], Principal::Anonymous),
+            ("stale", &[("x-consul-token", "")], Principal::Anonymous),
         ];
         for (query, lines, expected) in table {
             let headers = lines.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-            let found = who(&remote, &QueryString::parse(Some(query)).unwrap(), &headers);
+            let found = principal(&remote, &QueryString::parse(Some(query)).unwrap(), &headers);
             assert_eq!(found, expected, "{query} {lines:?}");
         }
         let local = Client::Local(Process { uid: 0, gid: 0, pid: None });
         let query = QueryString::parse(Some("token=a")).unwrap();
-        assert_eq!(who(&local, &query, &HeaderMap::new()), Principal::Administrator);
+        assert_eq!(principal(&local, &query, &HeaderMap::new()), Principal::Administrator);
     }
 }

@@ -1,0 +1,137 @@
+//! Caches recent responses. Many clients repeat the query for the same service, which rarely changes. Then the cached
+//! response is sent again.
+
+use crate::http::read::query::CallerQuery;
+use bytes::Bytes;
+use konsul_api::sync::lock;
+use konsul_state::Index;
+use std::collections::HashMap;
+use std::sync::Mutex;
+
+/// The maximum size of all cached responses together. When it is exceeded, all are dropped; frequent ones are soon cached again.
+const BYTES_MAX: usize = 32 << 20;
+/// The cache also uses at most this fraction (1/n) of the memory for bodies and responses, in which cached responses count.
+const MEMORY_DIVISOR: usize = 8;
+/// The memory that a cached response uses in addition to its bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 512;
+
+/// Identifies a response: two responses to the same query are equal if their stamps are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CacheVersion {
+    /// The index of the response.
+    pub(crate) index: Index,
+    /// The index of the client's permissions.
+    pub(crate) permissions: Index,
+}
+
+/// The cached responses by query, each with its stamp.
+#[derive(Default)]
+pub(crate) struct QueryCache {
+    entries: Mutex<CacheEntries>,
+}
+
+#[derive(Default)]
+struct CacheEntries {
+    responses: HashMap<CallerQuery, (CacheVersion, Bytes)>,
+    bytes: usize,
+}
+
+impl QueryCache {
+    /// Returns the cached response if it has this stamp.
+    pub(crate) fn get(&self, query: &CallerQuery, stamp: CacheVersion) -> Option<Bytes> {
+        let entries = lock(&self.entries);
+        entries
+            .responses
+            .get(query)
+            .filter(|(written_at, _)| *written_at == stamp)
+            .map(|(_, response)| response.clone())
+    }
+
+    /// Caches a response. `memory_max` is the memory for bodies and responses.
+    pub(crate) fn insert(&self, query: CallerQuery, stamp: CacheVersion, response: Bytes, memory_max: usize) {
+        let size = response.len() + ENTRY_OVERHEAD_BYTES;
+        let bytes_max = BYTES_MAX.min(memory_max / MEMORY_DIVISOR);
+        if size > bytes_max / 2 {
+            return;
+        }
+        let mut entries = lock(&self.entries);
+        if entries.bytes + size > bytes_max {
+            *entries = CacheEntries::default();
+        }
+        entries.bytes += size;
+        if let Some((_, before)) = entries.responses.insert(query, (stamp, response)) {
+            entries.bytes -= before.len() + ENTRY_OVERHEAD_BYTES;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::acl::{Access, Caller, Guard, Principal};
+    use crate::clock::Clock;
+    use crate::http::limits::LiveLimits;
+    use crate::http::protocol::error::ApiError;
+    use crate::http::read::query::{Query, ReadResult};
+    use crate::watch::Topic;
+    use konsul_state::View;
+    use std::sync::Arc;
+
+    #[derive(Debug, PartialEq, Eq, Hash)]
+    struct StubQuery(usize);
+
+    impl Query for StubQuery {
+        fn topics(&self) -> Vec<Topic> {
+            Vec::new()
+        }
+
+        fn read_inline(&self, _: &View, _: &Guard, _: u64, _: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+            Ok(None)
+        }
+    }
+
+    fn caller_query(n: usize, who: Principal) -> CallerQuery {
+        let access = Access::new("dc1", Clock::start());
+        CallerQuery { query: Arc::new(StubQuery(n)), caller: Caller::of(who), access }
+    }
+
+    fn stamp(index: u64, permissions: u64) -> CacheVersion {
+        CacheVersion { index: Index::new(index), permissions: Index::new(permissions) }
+    }
+
+    #[test]
+    fn a_response_is_cached_per_client_until_data_or_permissions_change() {
+        let (recent, one) = (QueryCache::default(), || caller_query(1, Principal::Anonymous));
+        recent.insert(one(), stamp(7, 3), Bytes::from_static(b"a"), usize::MAX);
+        assert_eq!(recent.get(&one(), stamp(7, 3)), Some(Bytes::from_static(b"a")));
+        assert_eq!((recent.get(&one(), stamp(8, 3)), recent.get(&one(), stamp(7, 4))), (None, None));
+        for other in [
+            caller_query(2, Principal::Anonymous),
+            caller_query(1, Principal::Bearer([1; 32])),
+            caller_query(1, Principal::Administrator),
+        ] {
+            assert_eq!(recent.get(&other, stamp(7, 3)), None);
+        }
+        recent.insert(one(), stamp(8, 3), Bytes::from_static(b"b"), usize::MAX);
+        assert_eq!(recent.get(&one(), stamp(8, 3)), Some(Bytes::from_static(b"b")));
+    }
+
+    #[test]
+    fn the_memory_of_the_cache_is_bounded() {
+        for (memory_max, bytes_max) in [(usize::MAX, BYTES_MAX), (16 << 20, 2 << 20)] {
+            let recent = QueryCache::default();
+            for n in 0..100 {
+                recent.insert(
+                    caller_query(n, Principal::Anonymous),
+                    stamp(1, 0),
+                    Bytes::from(vec![0; 400 << 10]),
+                    memory_max,
+                );
+                let entries = recent.entries.lock().unwrap();
+                let bytes: usize =
+                    entries.responses.values().map(|(_, response)| response.len() + ENTRY_OVERHEAD_BYTES).sum();
+                assert!(bytes == entries.bytes && bytes > 0 && bytes <= bytes_max, "{bytes} {}", entries.bytes);
+            }
+        }
+    }
+}
