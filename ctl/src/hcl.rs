@@ -193,7 +193,7 @@ mod tests {
             "# ä\na \"b\" { /* c */ d = [-0x1f, 017, 1e3, \"${e \"f\"}\\x41\\101\"] }\ng = <<-END\n  ä\n  END\n",
             r#"{"a": [{"b": null}], "c": "\ud83d\ude00 ${"}"#,
         ];
-        crate::mangled::survive(&samples.map(Vec::from), |bytes| {
+        crate::mangled::fuzz(&samples.map(Vec::from), |bytes| {
             drop(parse(&String::from_utf8_lossy(bytes)).map(|fields| Value::Object(fields).json()));
         });
     }

@@ -65,7 +65,7 @@ struct Source {
     /// The text without comments and literals.
     code: String,
     /// The code without `#[cfg(test)]` items.
-    product: String,
+    non_test_code: String,
 }
 
 fn root() -> PathBuf {
@@ -97,8 +97,8 @@ fn sources() -> Vec<Source> {
     rust.map(|path| {
         let text = fs::read_to_string(root().join(&path)).unwrap();
         let code = blank_literals(&text);
-        let product = blank_tests(&code);
-        Source { path: path.to_str().unwrap().to_owned(), lines: text.lines().count(), code, product }
+        let non_test_code = blank_tests(&code);
+        Source { path: path.to_str().unwrap().to_owned(), lines: text.lines().count(), code, non_test_code }
     })
     .collect()
 }
@@ -239,7 +239,7 @@ fn check_floors(floors: &[&[&str]], modules: Vec<(Vec<String>, Source)>) {
             ));
             continue;
         };
-        for (import, line) in paths(&source.product, &module) {
+        for (import, line) in paths(&source.non_test_code, &module) {
             let Some(target) = import.path.first() else { continue };
             match floor_of(target) {
                 Some(other) if target != own && other >= floor => {
@@ -264,14 +264,14 @@ fn the_daemon_uses_the_modules_of_replication_as_its_own() {
         if module.first().is_none_or(|own| own == "metrics") {
             continue;
         }
-        let named = words(&source.product, "konsul_replication");
-        wrong.extend(named.map(|at| format!("{}:{}", source.path, line_of(&source.product, at))));
+        let named = words(&source.non_test_code, "konsul_replication");
+        wrong.extend(named.map(|at| format!("{}:{}", source.path, line_of(&source.non_test_code, at))));
     }
     assert!(wrong.is_empty(), "use `crate::` in place of `konsul_replication::`:\n{}", wrong.join("\n"));
 }
 
 #[test]
-fn names_of_openraft_stay_in_their_rooms() {
+fn only_the_allowed_modules_use_openraft() {
     let mut wrong = Vec::new();
     for (module, source) in daemon_sources() {
         if module.first().is_some_and(|own| OPENRAFT.contains(&own.as_str())) {
@@ -279,8 +279,8 @@ fn names_of_openraft_stay_in_their_rooms() {
         }
         for word in ["openraft", "openraft_rt_tokio", "openraft_macros", "openraft_rt"] {
             wrong.extend(
-                words(&source.product, word)
-                    .map(|at| format!("{}:{}: {word}", source.path, line_of(&source.product, at))),
+                words(&source.non_test_code, word)
+                    .map(|at| format!("{}:{}: {word}", source.path, line_of(&source.non_test_code, at))),
             );
         }
     }
@@ -293,15 +293,15 @@ fn unsafe_code_is_in_three_files() {
     // Tests open their own LMDB environments.
     let test = |path: &str| ["/tests/", "/examples/", "/benches/", "/sim/"].iter().any(|dir| path.contains(dir));
     for source in sources().iter().filter(|source| !UNSAFE.contains(&source.path.as_str()) && !test(&source.path)) {
-        let found =
-            words(&source.product, "unsafe").map(|at| format!("{}:{}", source.path, line_of(&source.product, at)));
+        let found = words(&source.non_test_code, "unsafe")
+            .map(|at| format!("{}:{}", source.path, line_of(&source.non_test_code, at)));
         wrong.extend(found);
     }
     assert!(wrong.is_empty(), "unsafe outside {UNSAFE:?}:\n{}", wrong.join("\n"));
 }
 
 #[test]
-fn nothing_is_left_undone() {
+fn no_source_has_a_marker_of_unfinished_work() {
     let mut wrong = Vec::new();
     for source in sources() {
         for name in ["todo", "unimplemented", "dbg"] {
@@ -321,7 +321,7 @@ fn no_source_file_is_too_long() {
 }
 
 #[test]
-fn no_file_names_the_place_it_was_written_at() {
+fn no_file_contains_a_path_of_the_development_machine() {
     // The names are assembled here, so that this file does not contain them either.
     let places = [["/wo", "rk/"].concat(), ["/tmp/", "wt/"].concat(), ["/root/", ".cargo"].concat()];
     let mut wrong = Vec::new();
@@ -373,7 +373,7 @@ fn metrics_in(text: &str) -> BTreeSet<String> {
     words.filter(|word| word.starts_with("konsul_") || word.starts_with("process_")).map(str::to_owned).collect()
 }
 
-fn under(dir: &str, extension: &str) -> Vec<(PathBuf, String)> {
+fn files_under(dir: &str, extension: &str) -> Vec<(PathBuf, String)> {
     let of = |path: &PathBuf| path.starts_with(dir) && path.extension().is_some_and(|found| found == extension);
     let read = |path: PathBuf| (path.clone(), fs::read_to_string(root().join(path)).unwrap());
     files().into_iter().filter(of).map(read).collect()
@@ -384,7 +384,7 @@ fn dashboards_alerts_and_runbooks_name_metrics_that_exist() {
     let mut known = metric_names();
     assert!(known.contains("konsul_raft_is_leader") && known.contains("konsul_raft_apply_total"), "{known:?}");
     let mut seen = 0;
-    let texts = [under("grafana", "json"), under("grafana", "yml"), under("runbooks", "md")].concat();
+    let texts = [files_under("grafana", "json"), files_under("grafana", "yml"), files_under("runbooks", "md")].concat();
     // Names of recording rules have the form level:metric:operation.
     let recorded =
         texts.iter().flat_map(|(_, text)| text.lines()).filter_map(|line| line.trim().strip_prefix("- record: "));
@@ -403,7 +403,7 @@ fn dashboards_alerts_and_runbooks_name_metrics_that_exist() {
 #[test]
 fn every_alert_has_a_runbook_and_a_test_that_fires_and_one_that_does_not() {
     let (mut alerts, mut runbooks, mut fires, mut silent) = (vec![], vec![], BTreeSet::new(), BTreeSet::new());
-    for line in under("grafana/alerts", "yml").iter().flat_map(|(_, text)| text.lines()) {
+    for line in files_under("grafana/alerts", "yml").iter().flat_map(|(_, text)| text.lines()) {
         let line = line.trim();
         if let Some(alert) = line.strip_prefix("- alert: ") {
             alerts.push(alert.to_owned());
@@ -478,7 +478,7 @@ fn the_readme_names_the_repository_of_packages_or_its_absence() {
 
 #[test]
 fn every_runbook_is_complete_and_listed() {
-    let pages = under("runbooks", "md");
+    let pages = files_under("runbooks", "md");
     let list = fs::read_to_string(root().join("runbooks/README.md")).unwrap();
     assert!(pages.len() > 15, "{} runbooks", pages.len());
     for (path, text) in &pages {
@@ -503,7 +503,7 @@ fn every_runbook_is_complete_and_listed() {
         assert_eq!(found, parts, "{}", path.display());
     }
     // The dashboards link to these headings.
-    for (path, text) in under("grafana/dashboards", "json") {
+    for (path, text) in files_under("grafana/dashboards", "json") {
         for page in text.split("/runbooks/").skip(1).filter_map(|rest| rest.split_once('"')).map(|(page, _)| page) {
             assert!(root().join("runbooks").join(page).is_file(), "{}: no runbooks/{page}", path.display());
         }

@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn a_mangled_file_causes_no_panic() {
         let sample = "# ä\nKONSUL_BACKUP_TO=\"s3://a/\\\"b\"\r\nexport TZ='U C'\nAWS_REGION=--a 'b c' \\\n d # e\n";
-        crate::mangled::survive(&[sample.into(), format!("\u{feff}{sample}").into()], |bytes| {
+        crate::mangled::fuzz(&[sample.into(), format!("\u{feff}{sample}").into()], |bytes| {
             let conf = BackupConf::parse(bytes);
             conf.variables().for_each(|(name, _)| drop(conf.options(name)));
         });

@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn a_mangled_header_is_refused_without_a_panic() {
-        crate::mangled::survive(&[header().encode()], |bytes| drop(Header::decode(bytes)));
+        crate::mangled::fuzz(&[header().encode()], |bytes| drop(Header::decode(bytes)));
     }
 
     #[test]

@@ -80,7 +80,7 @@ fn read<'a, T: Decode<'a>>(bytes: &'a [u8], name: &'static str) -> Result<T, Dec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
 
     fn eu1() -> ReportedDatacenter {
         ReportedDatacenter(Some("eu1".to_owned()))
@@ -131,7 +131,7 @@ mod tests {
             versions: SupportedVersions::OWN,
             datacenter: eu1(),
         };
-        survive(&[request.encode()], |bytes| drop(JoinRequest::decode(bytes)));
+        fuzz(&[request.encode()], |bytes| drop(JoinRequest::decode(bytes)));
         let responses = [
             JoinResponse::Granted {
                 cluster_id: [7; 16],
@@ -143,6 +143,6 @@ mod tests {
             JoinResponse::NotLeader { rpc: "h:1".into() },
             JoinResponse::Refused { why: "no".into() },
         ];
-        survive(&responses.map(|response| response.encode()), |bytes| drop(JoinResponse::decode(bytes)));
+        fuzz(&responses.map(|response| response.encode()), |bytes| drop(JoinResponse::decode(bytes)));
     }
 }

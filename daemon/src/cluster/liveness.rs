@@ -339,7 +339,7 @@ mod tests {
         assert!(processes[0].number == 7 && processes[0].age >= process.age, "{hosts:?}");
         let later = follower.clock.now().plus(Duration::from_secs(1));
         assert!(decode_report(&follower.report(later).unwrap()).unwrap().is_empty(), "it was reported before");
-        crate::mangled::survive(&[report], |bytes| drop(leader.handle_report(bytes)));
+        crate::mangled::fuzz(&[report], |bytes| drop(leader.handle_report(bytes)));
     }
 
     #[test]
@@ -367,7 +367,7 @@ mod tests {
         liveness.until_copy("Web7", process(8)).await;
         let first = timeout(Duration::from_millis(10), liveness.until_copy("Web7", process(7)));
         assert!(first.await.is_err());
-        crate::mangled::survive(&[response.to_vec()], |bytes| drop(Findings::decode(bytes)));
+        crate::mangled::fuzz(&[response.to_vec()], |bytes| drop(Findings::decode(bytes)));
     }
 
     #[tokio::test]

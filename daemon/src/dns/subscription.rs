@@ -203,7 +203,7 @@ variants!(Owner { 0 => Question, 1 => Target, 2 => Name(name) });
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
     use hickory_proto::op::ResponseCode;
 
     fn reply() -> Reply {
@@ -233,7 +233,7 @@ mod tests {
         let (main, address) = ([0, 10].as_slice(), b"\x01\x02\x03\x01a\0\x07address");
         let entry = [main, b"srv record", address, &[1, 2, 3, 0, 1, 1, 4], b"glue"].concat();
         assert_eq!(encoded(&reply().entries[0]), entry, "version 1 as it was first written");
-        survive(&frames, |mangled| drop(read_answer(mangled)));
+        fuzz(&frames, |mangled| drop(read_answer(mangled)));
     }
 
     #[test]

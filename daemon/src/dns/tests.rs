@@ -5,7 +5,7 @@ use super::config::{DnsConfig, DnsOverrides, RecordRules, TcpLimits, UdpLimits};
 use super::lookup::Lookup;
 use super::message::{self, Transport, Unanswerable};
 use super::names::CatalogNames;
-use super::recording::{Over, differences, line, many, query, registrations};
+use super::recording::{DnsTransport, differences, line, many_instances, query, registrations};
 use super::records::Reply;
 use super::resolver::{Protocol, Resolver};
 use super::shared_answers::{Content, SharedAnswers};
@@ -14,7 +14,7 @@ use super::zone::{NameCategory, Zone};
 use crate::acl::{Access, Caller, Principal};
 use crate::clock::Clock;
 use crate::clock::rate::RateConfig;
-use crate::mangled::survive;
+use crate::mangled::fuzz;
 use crate::storage::Scratch;
 use hickory_proto::op::{Message, ResponseCode};
 use konsul_state::{
@@ -176,8 +176,8 @@ fn questions_are_answered_as_consul_answered_them() {
         "Node": "server-1", "Address": "127.0.0.1", "Service": { "ID": "consul", "Service": "consul", "Port": 8300 },
     }));
     let wrong = differences("server-1", |query, over| match over {
-        Over::Udp => server.reply(query, UDP),
-        Over::Tcp => server.reply(query, Transport::Tcp),
+        DnsTransport::Udp => server.reply(query, UDP),
+        DnsTransport::Tcp => server.reply(query, Transport::Tcp),
     });
     assert!(wrong.is_empty(), "{} answers differ:\n{}", wrong.len(), wrong.join("\n"));
 }
@@ -227,7 +227,7 @@ fn a_name_exists_if_another_one_below_it_does() {
 
 #[test]
 fn a_prepared_query_has_its_own_ttl_and_order() {
-    let server = Server::new(many("m", 8));
+    let server = Server::new(many_instances("m", 8));
     server.prepare("near", r#"{"Service":{"Service":"m","Near":"m05"},"DNS":{"TTL":"7s"}}"#);
     for _ in 0..20 {
         let reply = server.ask("NEAR.query.dc1.consul", "A");
@@ -361,7 +361,7 @@ fn metadata_of_a_host_is_encoded_according_to_rfc_1464() {
 #[test]
 fn replies_have_as_many_whole_answers_as_the_client_accepts() {
     for count in [1, 3, 60, 1_000] {
-        let server = Server::new(many("m", count));
+        let server = Server::new(many_instances("m", count));
         let ask = |kind: &str, payload, transport| {
             let reply = server.reply(&query("m.service.consul", kind, payload), transport);
             let message = Message::from_vec(&reply).unwrap();
@@ -393,7 +393,7 @@ fn replies_have_as_many_whole_answers_as_the_client_accepts() {
 
 #[test]
 fn clients_that_take_the_first_answer_are_spread_over_all_instances() {
-    let server = Server::new(many("m", 8));
+    let server = Server::new(many_instances("m", 8));
     let mut first: Vec<String> = (0..200)
         .map(|_| {
             let reply = server.reply(&query("m.service.consul", "A", None), UDP);
@@ -440,7 +440,7 @@ fn arbitrary_bytes_cause_no_panic() {
     let server = Server::new(registrations());
     let names = [("dweb.service.consul", "SRV"), ("dn1.node.consul", "ANY"), ("1.0.5.10.in-addr.arpa", "PTR")];
     let samples: Vec<Vec<u8>> = names.iter().map(|(name, kind)| query(name, kind, Some(1_232))).collect();
-    survive(&samples, |bytes| {
+    fuzz(&samples, |bytes| {
         if message::read(bytes).is_ok() {
             assert!(Message::from_vec(&server.reply(bytes, UDP)).is_ok(), "{bytes:02x?}");
         }

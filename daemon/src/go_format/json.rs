@@ -459,6 +459,6 @@ mod tests {
             }
         }
         let sample = r#"{"a\n": [1, -2.5e+3, true, null, {}], "ä": {"b": "\ud83d\ude00\u00e4\\\""}}"#;
-        crate::mangled::survive(&[sample.into()], |bytes| drop(parse(bytes).map(read)));
+        crate::mangled::fuzz(&[sample.into()], |bytes| drop(parse(bytes).map(read)));
     }
 }

@@ -101,7 +101,7 @@ impl Client {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
 
     fn client() -> Client {
         Client { audiences: vec!["orders".to_owned()], is_enabled: true, created_ms: 7, ..Client::default() }
@@ -141,6 +141,6 @@ mod tests {
         let first = [b"\x01\x01\x06orders\x01\x01s\x01".as_slice(), &[5; 32], &[8, 1, 7]].concat();
         assert_eq!(Client::decode(&first), Ok(Some(full.clone())));
         assert_eq!(Client::decode(&[]), Ok(None));
-        survive(&[full.encode()], |bytes| drop(Client::decode(bytes)));
+        fuzz(&[full.encode()], |bytes| drop(Client::decode(bytes)));
     }
 }

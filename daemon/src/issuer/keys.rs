@@ -195,7 +195,7 @@ fn key(number: u64, stage: Stage, fresh: NewKey, now_ms: u64) -> Key {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
 
     const DAY: u64 = 24 * 3600 * 1000;
 
@@ -259,6 +259,6 @@ mod tests {
         assert_eq!(KeySet::decode(&[]), Ok(KeySet::default()));
         let first: &[u8] = &[1, 1, 1, 1, 7, 4, 1, 1, 1, 1, 3, 1, 0, 1, 2, 1, 9];
         assert_eq!(KeySet::decode(first), Ok(KeySet(vec![key(1, Stage::Active, fresh(1), 7)])));
-        survive(&[set.encode()], |bytes| drop(KeySet::decode(bytes)));
+        fuzz(&[set.encode()], |bytes| drop(KeySet::decode(bytes)));
     }
 }

@@ -196,7 +196,7 @@ pub(super) async fn call_leader(consensus: &Consensus, request: &MemberRequest) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
 
     fn requests() -> Vec<MemberRequest> {
         let grant = |scopes| Grant {
@@ -237,8 +237,8 @@ mod tests {
             assert_eq!(MemberResponse::decode(&response.encode()), Ok(response));
         }
         let samples: Vec<Vec<u8>> = requests().iter().map(MemberRequest::encode).collect();
-        survive(&samples, |bytes| drop(MemberRequest::decode(bytes)));
+        fuzz(&samples, |bytes| drop(MemberRequest::decode(bytes)));
         let samples: Vec<Vec<u8>> = responses().iter().map(MemberResponse::encode).collect();
-        survive(&samples, |bytes| drop(MemberResponse::decode(bytes)));
+        fuzz(&samples, |bytes| drop(MemberResponse::decode(bytes)));
     }
 }

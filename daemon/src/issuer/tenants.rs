@@ -214,7 +214,7 @@ impl Decode<'_> for Tenant {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
     use konsul_state::RECORD_BYTES_MAX;
 
     fn tenant(name: &str, issuer: &str) -> Result<Tenant, String> {
@@ -265,7 +265,7 @@ mod tests {
         let without = two.without("b").unwrap();
         assert!(without.with(tenant("b", "https://other.b.com").unwrap()).unwrap_err().contains("trust"));
         assert_eq!(Tenants::decode(&without.encode()), Ok(without.clone()));
-        survive(&[without.encode()], |bytes| drop(Tenants::decode(bytes)));
+        fuzz(&[without.encode()], |bytes| drop(Tenants::decode(bytes)));
     }
 
     #[test]

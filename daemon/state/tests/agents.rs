@@ -205,7 +205,7 @@ fn a_subset_of_sent_rows_equals_the_subset_read_from_the_state() {
         let expected = view.host_part("web7", services, checks).unwrap();
         assert_eq!(rows.part(services, checks).unwrap(), expected, "{services:?} {checks:?}");
     }
-    mangled::survive(&[sent], |bytes| drop(HostRows::decode(bytes)));
+    mangled::fuzz(&[sent], |bytes| drop(HostRows::decode(bytes)));
 }
 
 #[test]

@@ -19,7 +19,7 @@ use konsul_state::{
     RevokeJoinToken, Service, ServiceIdentity, Session, SessionWrite, StagedEntry, TxnEntry, TxnFailure, TxnOp,
     TxnResult, UpgradeCluster, UseJoinToken, WriteRecord, Writer,
 };
-use mangled::survive;
+use mangled::fuzz;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -410,15 +410,15 @@ fn lines_of(file: &str) -> Vec<Vec<u8>> {
 
 #[test]
 fn mangled_commands_and_outcomes_are_refused_without_a_panic() {
-    survive(&lines_of("v1-commands.txt"), |bytes| drop(Command::decode(bytes)));
-    survive(&lines_of("v1-outcomes.txt"), |bytes| drop(Outcome::decode(&mut Reader::new(bytes))));
+    fuzz(&lines_of("v1-commands.txt"), |bytes| drop(Command::decode(bytes)));
+    fuzz(&lines_of("v1-outcomes.txt"), |bytes| drop(Outcome::decode(&mut Reader::new(bytes))));
 }
 
 #[test]
 fn a_mangled_command_is_applied_whole_or_refused_without_a_panic() {
     let node = TestStore::new();
     let mut index = 2;
-    survive(&lines_of("v1-commands.txt"), |bytes| {
+    fuzz(&lines_of("v1-commands.txt"), |bytes| {
         index += 1;
         let mut batch = node.store.batch().unwrap();
         if batch.apply(Index::new(index), bytes).is_ok() {
@@ -433,5 +433,5 @@ fn a_mangled_policy_causes_no_panic() {
         "# ä\nkey_prefix \"ä/\\u00e4\\\"\" { policy = \"read\" }, /* b */ acl = \"write\" // c\n",
         r#"{"service": [{"web": {"policy": "write", "intentions": "read"}}], "operator": "read"}"#,
     ];
-    survive(&samples.map(Vec::from), |bytes| drop(konsul_state::Rule::parse(&String::from_utf8_lossy(bytes))));
+    fuzz(&samples.map(Vec::from), |bytes| drop(konsul_state::Rule::parse(&String::from_utf8_lossy(bytes))));
 }

@@ -1,23 +1,26 @@
 //! Access control, as an operator switches it on.
 
-use crate::support::{Cluster, Reply, agents, ask, konsulctl};
+use crate::support::{Cluster, Reply, agents, konsulctl, send_as};
 use serde_json::Value;
 use std::io::Write as _;
 
-fn done(reply: &Reply) -> Value {
+fn expect_ok(reply: &Reply) -> Value {
     assert_eq!(reply.status, 200, "{reply}");
     if reply.body.is_empty() { Value::Null } else { reply.json() }
 }
 
 #[test]
-fn operators_go_from_open_to_guarded_with_three_commands() {
+fn three_commands_enable_access_control() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    done(&ask(node, "", "PUT /v1/kv/app/color", "blue"));
+    expect_ok(&send_as(node, "", "PUT /v1/kv/app/color", "blue"));
     let with = |token: &str, line: &str, input: &str| {
         let mut command = std::process::Command::new(crate::support::ctl::konsulctl());
-        let server =
-            if line.starts_with("acl enable") { konsulctl::admin(node) } else { format!("http://{}", node.http) };
+        let server = if line.starts_with("acl enable") {
+            konsulctl::admin_socket(node)
+        } else {
+            format!("http://{}", node.http)
+        };
         command.env("KONSUL_HTTP_ADDR", server).env("CONSUL_HTTP_TOKEN", token);
         command.args(line.split(' ')).stdin(std::process::Stdio::piped());
         command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
@@ -42,7 +45,7 @@ fn operators_go_from_open_to_guarded_with_three_commands() {
     assert_eq!(asking.join().unwrap(), 403);
     assert_eq!((code, root.len()), (0, 36), "{err}");
     assert_eq!(with("", "kv get app/color", "").1, "blue");
-    assert_eq!(ask(node, "", "POST /v1/cluster/join-token", "").status, 403, "it would be a right for later");
+    assert_eq!(send_as(node, "", "POST /v1/cluster/join-token", "").status, 403, "it would be a right for later");
     let (_, refusals, _) = with(&root, "acl refusals", "");
     assert!(refusals.contains("key:read app/color") && refusals.contains("no token at 127."), "{refusals}");
     let (_, rules, _) = with(&root, "acl refusals --as-policy", "");
@@ -69,8 +72,8 @@ fn operators_go_from_open_to_guarded_with_three_commands() {
 fn lists_of_tokens_and_roles_apply_their_filters() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let root = konsulctl::done(node, "acl enable");
-    let done = |line: &str, body: &str| done(&ask(node, &root, line, body));
+    let root = konsulctl::run_ok(node, "acl enable");
+    let done = |line: &str, body: &str| expect_ok(&send_as(node, &root, line, body));
     let policy = done("PUT /v1/acl/policy", r#"{"Name":"p"}"#)["ID"].as_str().unwrap().to_owned();
     done("PUT /v1/acl/role", r#"{"Name":"a","Description":"wanted","Policies":[{"Name":"p"}]}"#);
     done("PUT /v1/acl/role", r#"{"Name":"b"}"#);
@@ -91,9 +94,9 @@ fn lists_of_tokens_and_roles_apply_their_filters() {
 fn clients_may_reload_an_agent_only_while_everyone_administers() {
     let cluster = agents::agents(1, 1);
     for (clients, status) in [("hosts", 403), ("everyone", 200)] {
-        konsulctl::done(&cluster.nodes[0], &format!("acl administration {clients}"));
-        assert_eq!(ask(&cluster.spare[0], "", "PUT /v1/agent/reload", "").status, status);
-        assert_eq!(ask(&cluster.spare[0], "", "PUT /v1/agent/leave", "").status, 403);
+        konsulctl::run_ok(&cluster.nodes[0], &format!("acl administration {clients}"));
+        assert_eq!(send_as(&cluster.spare[0], "", "PUT /v1/agent/reload", "").status, status);
+        assert_eq!(send_as(&cluster.spare[0], "", "PUT /v1/agent/leave", "").status, 403);
     }
 }
 
@@ -101,11 +104,11 @@ fn clients_may_reload_an_agent_only_while_everyone_administers() {
 fn the_default_token_of_a_host_applies_only_to_its_own_clients_without_a_token() {
     let cluster = agents::agents(1, 1);
     let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
-    let root = konsulctl::done(server, "acl enable");
+    let root = konsulctl::run_ok(server, "acl enable");
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("default.token");
     std::fs::write(&file, format!("{root}\n")).unwrap();
-    let statuses = |token: &str| [server, agent].map(|host| ask(host, token, "PUT /v1/kv/a", "1").status);
+    let statuses = |token: &str| [server, agent].map(|host| send_as(host, token, "PUT /v1/kv/a", "1").status);
     for (host, expected) in [(server, [200, 403]), (agent, [200, 200])] {
         host.replace_in_config("[http]\n", &format!("[http]\ndefault_token_file = {file:?}\n"));
         host.terminate();
@@ -115,14 +118,17 @@ fn the_default_token_of_a_host_applies_only_to_its_own_clients_without_a_token()
         assert_eq!(statuses(""), expected);
     }
     assert_eq!([statuses("anonymous"), statuses("unknown")], [[403; 2]; 2]);
-    assert_eq!(konsulctl::done(agent, "kv get a"), "1", "the admin socket of an agent has the default token, too");
+    assert_eq!(konsulctl::run_ok(agent, "kv get a"), "1", "the admin socket of an agent has the default token, too");
     // No token replaces the admin socket.
-    assert_eq!([server, agent].map(|host| ask(host, &root, "GET /v1/internal/migration/state", "").status), [403; 2]);
+    assert_eq!(
+        [server, agent].map(|host| send_as(host, &root, "GET /v1/internal/migration/state", "").status),
+        [403; 2]
+    );
     // A reload applies a changed file, and the doctor judges the token that is in use.
     for (content, status, verdict) in [(format!("{root:?}"), 403, "problem"), (root.clone(), 200, "ok")] {
         std::fs::write(&file, content).unwrap();
         for host in [server, agent] {
-            assert_eq!(ask(host, &root, "PUT /v1/agent/reload", "").status, 200);
+            assert_eq!(send_as(host, &root, "PUT /v1/agent/reload", "").status, 200);
             let config = cluster.dir.join(format!("{}.toml", host.name));
             let output = konsulctl::run(host, &format!("doctor --json --config {}", config.display()));
             let report: Value = serde_json::from_slice(&output.stdout).unwrap();

@@ -1,23 +1,23 @@
 //! DNS on agents, which answer repeated queries themselves.
 
 use crate::support::agents::{NAME, addresses, agents, join, register, servers, token_of, wait_addresses};
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Node, wait_until};
 use serde_json::json;
 
 /// Returns how many DNS queries agents have forwarded to this one.
-fn forwarded(server: &Node) -> Result<f64, String> {
+fn forwarded_queries(server: &Node) -> Result<f64, String> {
     server.metric("konsul_http_requests_total", "/v1/internal/agent/dns\"")
 }
 
 /// Waits until the host needs no server for this question.
-fn wait_alone(host: &Node, server: &Node) {
+fn wait_cached(host: &Node, server: &Node) {
     wait_until(&format!("{} answers from its cache", host.name), || {
-        let before = forwarded(server)?;
+        let before = forwarded_queries(server)?;
         for _ in 0..20 {
             addresses(host, NAME)?;
         }
-        so(forwarded(server)? == before, "queries are forwarded")
+        ensure(forwarded_queries(server)? == before, "queries are forwarded")
     });
 }
 
@@ -28,12 +28,12 @@ fn an_agent_answers_repeated_queries_itself_and_follows_each_change() {
     for address in ["10.7.7.7", "10.7.7.8"] {
         register(other, &json!({ "Name": "web", "Address": address }));
         wait_addresses(agent, &[address]);
-        wait_alone(agent, server);
+        wait_cached(agent, server);
     }
-    let before = forwarded(server).unwrap();
+    let before = forwarded_queries(server).unwrap();
     other.kill9();
     wait_addresses(agent, &[]);
-    assert_eq!(forwarded(server), Ok(before), "the server has sent the change");
+    assert_eq!(forwarded_queries(server), Ok(before), "the server has sent the change");
     // In an outage the last answer stays, and afterwards changes arrive again.
     other.start();
     wait_addresses(agent, &["10.7.7.8"]);
@@ -44,9 +44,9 @@ fn an_agent_answers_repeated_queries_itself_and_follows_each_change() {
     wait_until("both are found", || {
         let mut found = addresses(agent, NAME)?;
         found.sort();
-        so(found == ["10.7.7.8", "10.7.7.9"], format!("{found:?}"))
+        ensure(found == ["10.7.7.8", "10.7.7.9"], format!("{found:?}"))
     });
-    wait_alone(agent, server);
+    wait_cached(agent, server);
 }
 
 #[test]
@@ -61,6 +61,6 @@ fn the_dns_settings_of_an_agent_apply_to_its_clients() {
     }
     // First from a forwarded query, then from the followed answer.
     assert_eq!(addresses(agent, "web.service.corp."), Ok(vec!["10.7.7.7".to_owned()]));
-    wait_alone(agent, server);
+    wait_cached(agent, server);
     assert_eq!(addresses(agent, NAME), Ok(vec!["10.7.7.7".to_owned()]));
 }

@@ -3,20 +3,20 @@
 use crate::support::agents::{
     WEB, addresses, agents, join, register, servers, token_of, wait_addresses, wait_ready, wait_status,
 };
-use crate::support::ask;
 use crate::support::files::files;
-use crate::support::wait::so;
+use crate::support::send_as;
+use crate::support::wait::ensure;
 use crate::support::{Reply, wait_until};
 use serde_json::{Value, json};
 use std::fs;
 
 #[track_caller]
-fn done(reply: &Reply) {
+fn expect_ok(reply: &Reply) {
     assert_eq!(reply.status, 200, "{reply}");
 }
 
 #[test]
-fn a_host_joins_by_a_file_or_a_request_and_serves_its_programs_without_a_copy_of_the_data() {
+fn a_host_joins_by_a_file_or_a_request_and_serves_its_applications_without_a_copy_of_the_data() {
     let cluster = servers(3, 2);
     let [by_file, by_request] = [&cluster.spare[0], &cluster.spare[1]];
     let token = token_of(&cluster.nodes[0]);
@@ -39,7 +39,7 @@ fn a_host_joins_by_a_file_or_a_request_and_serves_its_programs_without_a_copy_of
         assert_eq!(agent.get("/v1/catalog/service/consul").unwrap().json::<Vec<Value>>().len(), 3);
         wait_until(&format!("{} finds the servers by DNS", agent.name), || {
             let found = addresses(agent, "consul.service.consul.")?;
-            so(found.len() == 3, format!("{found:?}"))
+            ensure(found.len() == 3, format!("{found:?}"))
         });
         let stored = files(agent.data_dir.parent().unwrap());
         let bytes: usize = stored.iter().map(|(_, bytes)| bytes.len()).sum();
@@ -57,7 +57,7 @@ fn a_service_of_an_agent_is_found_through_every_host_with_its_current_status() {
     let found: Vec<Value> = server.get("/v1/catalog/service/web").unwrap().json();
     assert!(found.len() == 1 && found[0]["Node"] == agent.name.as_str(), "{found:?}");
     for (report, status, instances) in [("pass", "passing", 1), ("fail", "critical", 0)] {
-        done(&ask(agent, "", &format!("PUT /v1/agent/check/{report}/beat"), ""));
+        expect_ok(&send_as(agent, "", &format!("PUT /v1/agent/check/{report}/beat"), ""));
         wait_status(server, agent, "beat", status);
         wait_addresses(other, &[WEB][..instances]);
     }

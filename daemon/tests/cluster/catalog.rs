@@ -1,12 +1,12 @@
 //! The catalog on followers, and during failures.
 
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Http, Node, Options, wait_until};
 use serde_json::{Value, json};
 use std::time::Duration;
 
 /// Longer than any wait in these tests.
-const PATIENCE: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 fn register(node: &Node, body: &Value) {
     let reply = node.client().request("PUT", "/v1/catalog/register", body.to_string().as_bytes()).unwrap();
@@ -19,7 +19,7 @@ fn web(port: u16) -> Value {
 
 fn rows(node: &Node, path: &str) -> Result<Vec<Value>, String> {
     let reply = node.get(path).map_err(|error| error.to_string())?;
-    so(reply.status == 200, reply.to_string())?;
+    ensure(reply.status == 200, reply.to_string())?;
     Ok(reply.json())
 }
 
@@ -32,7 +32,7 @@ fn passing(node: &Node) -> Result<Vec<String>, String> {
 fn wait_passing(node: &Node, names: &[&str]) {
     wait_until(&format!("{names:?} pass on {}", node.name), || {
         let found = passing(node)?;
-        so(found == names, format!("{found:?}"))
+        ensure(found == names, format!("{found:?}"))
     });
 }
 
@@ -46,13 +46,13 @@ fn the_catalog_outlives_its_leader_and_notices_members_that_are_down() {
     cluster.wait_healthy();
     let leader = cluster.leader();
     let followers = cluster.followers();
-    let (asked, other) = (&cluster.nodes[followers[0]], &cluster.nodes[followers[1]]);
-    wait_passing(asked, &["n1", "n2", "n3"]);
+    let (requested, other) = (&cluster.nodes[followers[0]], &cluster.nodes[followers[1]]);
+    wait_passing(requested, &["n1", "n2", "n3"]);
 
     // A follower forwards a registration to the leader. It answers queries from the leader's state or, if requested, from its own.
-    register(asked, &web(80));
+    register(requested, &web(80));
     for (query, consistency) in [("", "leader"), ("?stale", "stale"), ("?consistent", "consistent")] {
-        let reply = asked.get(&format!("/v1/catalog/service/web{query}")).unwrap();
+        let reply = requested.get(&format!("/v1/catalog/service/web{query}")).unwrap();
         assert_eq!(reply.header("x-consul-effective-consistency"), Some(consistency));
         assert_eq!(reply.header("x-consul-knownleader"), Some("true"));
         assert_eq!(reply.json::<Vec<Value>>().len(), 1, "{reply}");
@@ -60,7 +60,7 @@ fn the_catalog_outlives_its_leader_and_notices_members_that_are_down() {
 
     // An agent without the service names the host that has it, so that no client believes it was removed.
     let own = json!({ "Name": "mine", "Check": { "CheckID": "beat", "TTL": "1h" } }).to_string();
-    assert_eq!(asked.client().request("PUT", "/v1/agent/service/register", own.as_bytes()).unwrap().status, 200);
+    assert_eq!(requested.client().request("PUT", "/v1/agent/service/register", own.as_bytes()).unwrap().status, 200);
     assert_eq!(rows(other, "/v1/catalog/service/mine").unwrap().len(), 1);
     for (path, status) in [
         ("/v1/agent/check/pass/beat", 404),
@@ -70,20 +70,20 @@ fn the_catalog_outlives_its_leader_and_notices_members_that_are_down() {
     ] {
         let reply = other.client().request("PUT", path, b"").unwrap();
         assert!(
-            reply.status == status && (status == 200 || reply.to_string().contains(&asked.name)),
+            reply.status == status && (status == 200 || reply.to_string().contains(&requested.name)),
             "{path}: {reply}"
         );
     }
 
     // A blocking query on a follower receives a change that was made after the leader died.
-    let seen = asked.get("/v1/health/service/web").unwrap().header("x-consul-index").unwrap().to_owned();
+    let seen = requested.get("/v1/health/service/web").unwrap().header("x-consul-index").unwrap().to_owned();
     let path = format!("/v1/health/service/web?index={seen}&wait=60s");
-    let mut waiting = Http::with_timeout(asked.http, PATIENCE);
+    let mut waiting = Http::with_timeout(requested.http, WAIT_TIMEOUT);
     let watch = std::thread::spawn(move || waiting.get(&path).unwrap());
     cluster.nodes[leader].kill9();
     wait_until("another node leads", || {
         let status = other.status()?;
-        so(status.has_quorum, format!("{status:?}"))
+        ensure(status.has_quorum, format!("{status:?}"))
     });
     register(other, &web(81));
     let woken: Vec<Value> = watch.join().unwrap().json();
@@ -91,24 +91,24 @@ fn the_catalog_outlives_its_leader_and_notices_members_that_are_down() {
 
     // The dead leader becomes critical, and passes again after it returns.
     let dead = &cluster.nodes[leader];
-    let mut alive = vec![asked.name.as_str(), &other.name];
+    let mut alive = vec![requested.name.as_str(), &other.name];
     alive.sort_unstable();
-    wait_passing(asked, &alive);
+    wait_passing(requested, &alive);
     let checks = rows(other, &format!("/v1/health/node/{}", dead.name)).unwrap();
     assert_eq!((&checks[0]["CheckID"], &checks[0]["Status"]), (&json!("serfHealth"), &json!("critical")));
-    assert_eq!(rows(asked, "/v1/catalog/nodes").unwrap().len(), 4, "it is still a member");
+    assert_eq!(rows(requested, "/v1/catalog/nodes").unwrap().len(), 4, "it is still a member");
     // Its services are kept, because they belong to programs that return with the host.
     let service = json!({ "Node": dead.name, "SkipNodeUpdate": true, "Service": { "Service": "db", "Port": 5432 } });
-    register(asked, &service);
+    register(requested, &service);
     let host = json!({ "Node": dead.name });
     let in_txn = json!([{ "Node": { "Verb": "delete", "Node": host } }]);
     for (path, body) in [("/v1/catalog/deregister", host), ("/v1/txn", in_txn)] {
-        let refused = asked.client().request("PUT", path, body.to_string().as_bytes()).unwrap();
+        let refused = requested.client().request("PUT", path, body.to_string().as_bytes()).unwrap();
         assert!(refused.status == 409 && refused.text().contains("is a member of the cluster"), "{path}: {refused}");
     }
-    assert_eq!(rows(asked, "/v1/catalog/service/db").unwrap().len(), 1);
+    assert_eq!(rows(requested, "/v1/catalog/service/db").unwrap().len(), 1);
     dead.start();
-    wait_passing(asked, &["n1", "n2", "n3"]);
+    wait_passing(requested, &["n1", "n2", "n3"]);
     cluster.wait_healthy();
     cluster.assert_digests_equal();
 }

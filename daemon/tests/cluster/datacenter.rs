@@ -1,8 +1,8 @@
 //! The name of the datacenter belongs to the cluster.
 
 use crate::support::agents::{join, token_of, wait_ready};
-use crate::support::cluster::Entry;
-use crate::support::wait::so;
+use crate::support::cluster::Formation;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, konsulctl, wait_until};
 use serde_json::Value;
 
@@ -17,44 +17,47 @@ fn restart(node: &Node) {
 
 fn read(node: &Node, path: &str) -> Result<Value, String> {
     let reply = node.get(path).map_err(|error| error.to_string())?;
-    so(reply.status == 200, reply.to_string())?;
+    ensure(reply.status == 200, reply.to_string())?;
     Ok(reply.json())
 }
 
 fn wait_name(node: &Node, name: &str) {
     wait_until(&format!("{} is in the datacenter {name}", node.name), || {
         let described = read(node, "/v1/agent/self")?;
-        so(described["Config"]["Datacenter"] == name, described.to_string())?;
+        ensure(described["Config"]["Datacenter"] == name, described.to_string())?;
         read(node, &format!("/v1/catalog/nodes?dc={name}")).map(drop)
     });
 }
 
 #[test]
 fn a_server_with_another_name_is_refused_and_one_without_learns_it() {
-    let cluster =
-        Cluster::prepare(Options { nodes: 2, entry: Entry::Own("form = \"init\"\n".to_owned()), ..Options::default() });
+    let cluster = Cluster::prepare(Options {
+        nodes: 2,
+        formation: Formation::Custom("form = \"init\"\n".to_owned()),
+        ..Options::default()
+    });
     let [first, second] = [&cluster.nodes[0], &cluster.nodes[1]];
     for (node, name) in [(first, "eu1"), (second, "us1")] {
         configure(node, name);
         node.start();
-        node.wait_waiting();
+        node.wait_joinable();
     }
     konsulctl::form(first);
-    let joining = format!("cluster join {}", konsulctl::done(first, "cluster generate-token"));
-    let refused = konsulctl::failed(second, &joining);
+    let joining = format!("cluster join {}", konsulctl::run_ok(first, "cluster generate-token"));
+    let refused = konsulctl::run_failing(second, &joining);
     assert!(refused.contains("the cluster is the datacenter eu1") && refused.contains("us1"), "{refused}");
 
     second.replace_in_config("datacenter = \"us1\"\n", "");
     restart(second);
-    second.wait_waiting();
-    konsulctl::done(second, &joining);
+    second.wait_joinable();
+    konsulctl::run_ok(second, &joining);
     wait_name(second, "eu1");
 
     configure(second, "us1");
     restart(second);
     wait_until("the other name is a problem", || {
-        let answer = read(first, "/v1/cluster/problems?stale")?.to_string();
-        so(answer.contains("n2 calls the datacenter us1 instead of eu1"), answer)
+        let response = read(first, "/v1/cluster/problems?stale")?.to_string();
+        ensure(response.contains("n2 calls the datacenter us1 instead of eu1"), response)
     });
 }
 
@@ -68,12 +71,12 @@ fn a_static_peer_learns_the_name() {
 
 #[test]
 fn an_agent_follows_the_name_of_its_servers_or_warns_that_it_has_another() {
-    let entry = Entry::Own("form = \"init\"\n".to_owned());
-    let cluster = Cluster::prepare(Options { nodes: 1, spare: 1, entry, ..Options::default() });
+    let formation = Formation::Custom("form = \"init\"\n".to_owned());
+    let cluster = Cluster::prepare(Options { nodes: 1, spare: 1, formation, ..Options::default() });
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     configure(server, "eu1");
     server.start();
-    server.wait_waiting();
+    server.wait_joinable();
     konsulctl::form(server);
     join(agent, &token_of(server));
     wait_name(agent, "eu1");

@@ -1,8 +1,8 @@
 //! Settings and habits that hosts bring along from Consul.
 
 use crate::support::agents::{agents, join, register, servers, token_of, wait_ready};
-use crate::support::wait::so;
-use crate::support::{ask, konsulctl, own_address, wait_until};
+use crate::support::wait::ensure;
+use crate::support::{konsulctl, own_address, send_as, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::fs;
@@ -40,12 +40,12 @@ fn a_session_with_a_lowered_ttl_is_created_and_expires() {
     server.terminate();
     server.start();
     wait_ready(server);
-    let create = |ttl| ask(server, "", "PUT /v1/session/create", &json!({ "TTL": ttl, "Checks": [] }).to_string());
+    let create = |ttl| send_as(server, "", "PUT /v1/session/create", &json!({ "TTL": ttl, "Checks": [] }).to_string());
     assert!(create("999ms").text().contains("must be between [1s=24h0m0s]"));
     assert_eq!(create("1s").status, 200);
     wait_until("the session has expired", || {
         let sessions = server.get("/v1/session/list").unwrap();
-        so(sessions.json::<Vec<Value>>().is_empty(), sessions.text())
+        ensure(sessions.json::<Vec<Value>>().is_empty(), sessions.text())
     });
 }
 
@@ -71,7 +71,7 @@ fn a_server_without_plain_http_serves_https_and_logs_a_refused_client() {
     let server = &cluster.nodes[0];
     let https = own_address();
     let ca = cluster.dir.join("exported.pem");
-    fs::write(&ca, konsulctl::done(server, "ca export")).unwrap();
+    fs::write(&ca, konsulctl::run_ok(server, "ca export")).unwrap();
     let status = || {
         let mut command = Command::new(crate::support::ctl::konsulctl());
         command.args(["--server", &format!("https://{https}"), "cluster", "status", "--json"]);
@@ -84,7 +84,7 @@ fn a_server_without_plain_http_serves_https_and_logs_a_refused_client() {
     server.start();
     wait_until("the server announces its port for HTTPS", || {
         let status = status();
-        so(status.contains(&format!("\\\"https://{https}\\\"")) && status.contains("members"), status)
+        ensure(status.contains(&format!("\\\"https://{https}\\\"")) && status.contains("members"), status)
     });
     assert!(TcpStream::connect(server.http).is_err());
     server.terminate();
@@ -92,6 +92,6 @@ fn a_server_without_plain_http_serves_https_and_logs_a_refused_client() {
     server.start();
     wait_until("the refusal is logged", || {
         let status = status();
-        so(server.log_text().contains("the TLS handshake of a client was refused"), status)
+        ensure(server.log_text().contains("the TLS handshake of a client was refused"), status)
     });
 }

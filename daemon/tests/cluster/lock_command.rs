@@ -1,6 +1,6 @@
 //! `konsulctl lock` runs a command under a lock, and `konsulctl sessions` shows the holder.
 
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, ctl, konsulctl, wait_until};
 use konsul_api::session::SessionStatus;
 use std::process::{Child, Command, Output, Stdio};
@@ -13,13 +13,13 @@ fn lock(node: &Node, words: &str, script: &str) -> Command {
     command
 }
 
-fn texts(output: &Output) -> (Option<i32>, String, String) {
+fn code_and_output(output: &Output) -> (Option<i32>, String, String) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
 
 fn sessions(node: &Node) -> Vec<SessionStatus> {
-    serde_json::from_str(&konsulctl::done(node, "sessions list --json")).unwrap()
+    serde_json::from_str(&konsulctl::run_ok(node, "sessions list --json")).unwrap()
 }
 
 /// Waits until a session holds this lock, and returns the session's id.
@@ -42,44 +42,44 @@ fn a_command_runs_only_while_it_holds_the_lock() {
     let node = &cluster.nodes[0];
 
     let done = lock(node, "jobs/a", r#"echo "$KONSUL_LOCK_KEY $KONSUL_LOCK_INDEX"; exit 42"#).output().unwrap();
-    assert_eq!(texts(&done), (Some(42), "jobs/a 1".to_owned(), String::new()));
+    assert_eq!(code_and_output(&done), (Some(42), "jobs/a 1".to_owned(), String::new()));
     let killed = lock(node, "jobs/a", "kill -KILL $$").output().unwrap();
-    assert_eq!(texts(&killed), (Some(137), String::new(), String::new()));
+    assert_eq!(code_and_output(&killed), (Some(137), String::new(), String::new()));
     assert_eq!(sessions(node), [], "both gave the lock back, and ended their sessions");
 
-    konsulctl::done(node, "kv put app/config valuable");
-    let data = texts(&lock(node, "app/config", "echo ran").output().unwrap());
+    konsulctl::run_ok(node, "kv put app/config valuable");
+    let data = code_and_output(&lock(node, "app/config", "echo ran").output().unwrap());
     assert!(data.0 == Some(1) && data.2.contains("a lock would overwrite"), "{data:?}");
-    assert_eq!(konsulctl::done(node, "kv get app/config"), "valuable");
+    assert_eq!(konsulctl::run_ok(node, "kv get app/config"), "valuable");
 
     let first = hold(node, "jobs/a --name backup");
     let id = holder(node, "jobs/a");
-    assert!(konsulctl::done(node, "sessions list").contains("backup"));
+    assert!(konsulctl::run_ok(node, "sessions list").contains("backup"));
     let refused = lock(node, "jobs/a --try 0s", "echo ran").output().unwrap();
-    let (code, _, why) = texts(&refused);
+    let (code, _, why) = code_and_output(&refused);
     let owner = format!("(session {id}); the command was not run");
     assert!(code == Some(3) && why.starts_with("Error: jobs/a is locked by ") && why.ends_with(&owner), "{why}");
 
     let waiting = lock(node, "jobs/a", "echo $KONSUL_LOCK_INDEX").spawn().unwrap();
-    wait_until("the second one waits", || so(sessions(node).len() == 2, "not yet"));
+    wait_until("the second one waits", || ensure(sessions(node).len() == 2, "not yet"));
     // This has the same effect as a first client that hung for too long.
-    konsulctl::done(node, &format!("sessions end {id}"));
-    let (code, _, why) = texts(&first.wait_with_output().unwrap());
+    konsulctl::run_ok(node, &format!("sessions end {id}"));
+    let (code, _, why) = code_and_output(&first.wait_with_output().unwrap());
     assert_eq!(code, Some(7), "{why}");
     assert!(why.contains("the lock on jobs/a was lost, and the command was stopped"), "{why}");
     // The second command gets the lock after the lock delay.
-    assert_eq!(texts(&waiting.wait_with_output().unwrap()).1, "4");
+    assert_eq!(code_and_output(&waiting.wait_with_output().unwrap()).1, "4");
 }
 
 #[test]
-fn a_lock_can_have_several_places() {
+fn a_lock_can_have_several_holders() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let mut running: Vec<Child> = (0..2).map(|_| hold(node, "jobs/b -n 2")).collect();
     let [first, _] = ["jobs/b/1", "jobs/b/2"].map(|key| holder(node, key));
     let third = lock(node, "jobs/b -n 2 --try 0s", "echo ran").output().unwrap();
-    assert_eq!(texts(&third).0, Some(3));
-    assert!(konsulctl::done(node, &format!("sessions info {first}")).contains("jobs/b/1"));
+    assert_eq!(code_and_output(&third).0, Some(3));
+    assert!(konsulctl::run_ok(node, &format!("sessions info {first}")).contains("jobs/b/1"));
     for command in &mut running {
         // SIGTERM is forwarded to the command, and the lock is released after the command has ended.
         let pid = rustix::process::Pid::from_child(command);

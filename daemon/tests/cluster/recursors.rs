@@ -1,7 +1,7 @@
 //! Names outside of the domain, on servers and agents.
 
 use crate::support::agents::{join, register, servers, token_of, wait_ready};
-use crate::support::wait::{so, uninterrupted};
+use crate::support::wait::{ensure, retry_on_eintr};
 use crate::support::{Cluster, Node, own_address, wait_until};
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
@@ -41,7 +41,7 @@ fn over_udp(client: &str, host: &Node, names: &[&str]) -> Vec<Message> {
     }
     let receive = |_| {
         let mut reply = [0; 512];
-        let length = uninterrupted(|| socket.recv(&mut reply)).unwrap();
+        let length = retry_on_eintr(|| socket.recv(&mut reply)).unwrap();
         Message::from_vec(&reply[..length]).unwrap()
     };
     names.iter().map(receive).collect()
@@ -70,7 +70,7 @@ fn wait_answers(host: &Node, name: &str, expected: &[&str]) {
             let found: Vec<_> = reply.answers.iter().map(|record| record.data.to_string()).collect();
             found == expected && reply.metadata.recursion_available && reply.metadata.id == 4711
         };
-        so(replies.iter().all(is_right), format!("{replies:?}"))
+        ensure(replies.iter().all(is_right), format!("{replies:?}"))
     });
 }
 

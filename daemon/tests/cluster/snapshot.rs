@@ -1,6 +1,6 @@
 //! Snapshots replace the log that a node lacks.
 
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Options, wait_until};
 
 const INSTALLED: &str = "op=\"install\",result=\"ok\"";
@@ -20,7 +20,7 @@ fn a_follower_that_missed_a_long_log_gets_a_snapshot() {
             value[0] = u8::wrapping_add(value[0], 1);
             assert!(leader.client().put("large", "", &value).unwrap().is_true());
             let covered = leader.status()?.node.snapshot_index;
-            so(covered > from + 8, format!("snapshot at {covered}, written from {from}"))
+            ensure(covered > from + 8, format!("snapshot at {covered}, written from {from}"))
         });
     }
     away.start();

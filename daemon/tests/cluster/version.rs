@@ -14,7 +14,7 @@ use openraft::storage::RaftLogStorage;
 use std::process::Command;
 
 /// Exit code of a binary that is too old for its cluster. A restart does not help.
-const TOO_OLD: i32 = 5;
+const EXIT_TOO_OLD: i32 = 5;
 
 /// Appends an entry to the log of a stopped node, as if a newer leader had sent it.
 fn append(node: &Node, command: &'static [u8]) {
@@ -55,9 +55,9 @@ fn an_unknown_command_stops_the_node_before_it_is_applied_and_a_restart_does_not
     append(node, &[1, 99, 7]);
     for _ in 0..2 {
         node.start();
-        let status = node.ended();
+        let status = node.wait_exit();
         let log = node.log_text();
-        assert_eq!(status.code(), Some(TOO_OLD), "{}", tail(&log, 5));
+        assert_eq!(status.code(), Some(EXIT_TOO_OLD), "{}", tail(&log, 5));
         assert!(log.contains("this binary is too old for its cluster") && log.contains("99"), "{}", tail(&log, 5));
     }
     // Nothing of the command was applied: the data is unchanged, so a binary that knows the command can continue.
@@ -78,12 +78,12 @@ fn a_cluster_begins_at_the_newest_version_and_has_nothing_to_finalize() {
     }
     let server = format!("http://{}", cluster.nodes[cluster.followers()[0]].http);
     let output = Command::new(konsulctl()).args(["--server", &server, "upgrade", "finalize"]).output().unwrap();
-    let said = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success() && said.contains("nothing to finalize"), "{said}");
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success() && text.contains("nothing to finalize"), "{text}");
     // A stopped node does not block an upgrade that is already finalized.
     let away = &cluster.nodes[cluster.followers()[1]];
     away.kill9();
     let status = upgrade_status(&cluster.nodes[cluster.leader()]);
-    let told = status.members.iter().find(|member| member.name == away.name).unwrap();
-    assert!(told.version.is_none() && told.why.is_some() && status.blocked.is_empty(), "{status:?}");
+    let reported = status.members.iter().find(|member| member.name == away.name).unwrap();
+    assert!(reported.version.is_none() && reported.why.is_some() && status.blocked.is_empty(), "{status:?}");
 }

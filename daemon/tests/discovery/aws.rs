@@ -1,6 +1,6 @@
 //! Finds EC2 instances by their tags, using a server that checks signatures.
 
-use crate::Seeker;
+use crate::TestNode;
 use crate::moto::Moto;
 use konsuld::cluster::discovery::{AwsConfig, AwsEnvironment, DiscoveryConfig, Method};
 use serde::Deserialize;
@@ -19,7 +19,7 @@ struct Ec2 {
 
 fn config(moto: &Moto<Ec2>, tag_value: Option<&str>, secret: &str) -> DiscoveryConfig {
     let environment = AwsEnvironment {
-        access_key_id: Some(moto.told.access_key_id.clone()),
+        access_key_id: Some(moto.startup_info.access_key_id.clone()),
         secret_access_key: Some(secret.into()),
         ..AwsEnvironment::default()
     };
@@ -27,14 +27,14 @@ fn config(moto: &Moto<Ec2>, tag_value: Option<&str>, secret: &str) -> DiscoveryC
         region: Some("eu-west-1".into()),
         tag_key: "konsul".into(),
         tag_value: tag_value.map(Into::into),
-        endpoint: Some(moto.told.endpoint.clone()),
+        endpoint: Some(moto.startup_info.endpoint.clone()),
         port: 8300,
         environment,
     };
     DiscoveryConfig { aws: Some(aws), ..DiscoveryConfig::default() }
 }
 
-fn points(addresses: &[String]) -> Vec<String> {
+fn contact_points(addresses: &[String]) -> Vec<String> {
     let mut points: Vec<String> = addresses.iter().map(|address| format!("{address}:8300")).collect();
     points.sort();
     points
@@ -44,23 +44,23 @@ fn points(addresses: &[String]) -> Vec<String> {
 #[tokio::test]
 async fn running_instances_with_the_tag_are_found_with_a_good_signature_only() {
     let mut moto: Moto<Ec2> = Moto::start(include_str!("ec2.py"));
-    let secret = moto.told.secret_access_key.clone();
-    assert_eq!((moto.told.production.len(), moto.told.any.len()), (3, 4));
+    let secret = moto.startup_info.secret_access_key.clone();
+    assert_eq!((moto.startup_info.production.len(), moto.startup_info.any.len()), (3, 4));
 
-    let node = Seeker::new(&config(&moto, Some("production"), &secret));
-    assert_eq!(node.round().await, points(&moto.told.production));
+    let node = TestNode::new(&config(&moto, Some("production"), &secret));
+    assert_eq!(node.discover().await, contact_points(&moto.startup_info.production));
     assert!(node.discovery.cached().iter().all(|point| point.source == Method::Aws));
-    let any_value = Seeker::new(&config(&moto, None, &secret));
-    assert_eq!(any_value.round().await, points(&moto.told.any));
+    let any_value = TestNode::new(&config(&moto, None, &secret));
+    assert_eq!(any_value.discover().await, contact_points(&moto.startup_info.any));
 
-    let forger = Seeker::new(&config(&moto, Some("production"), "not the secret"));
-    assert_eq!(forger.round().await, [""; 0]);
+    let forger = TestNode::new(&config(&moto, Some("production"), "not the secret"));
+    assert_eq!(forger.discover().await, [""; 0]);
     let (method, why) = forger.discovery.failing().remove(0);
     assert!(method == Method::Aws && why.contains("refused with 40"), "{why}");
 
     // This stops the instances with the tag konsul=production. One with another value keeps running.
-    assert_eq!(moto.say("stop"), "stopped");
-    let later = Seeker::new(&config(&moto, Some("production"), &secret));
-    assert_eq!(later.round().await, [""; 0]);
+    assert_eq!(moto.send_command("stop"), "stopped");
+    let later = TestNode::new(&config(&moto, Some("production"), &secret));
+    assert_eq!(later.discover().await, [""; 0]);
     assert_eq!(later.discovery.failing(), Vec::new(), "an empty list is an answer");
 }

@@ -21,10 +21,10 @@ use tracing::instrument::WithSubscriber;
 use tracing_subscriber::fmt::MakeWriter;
 
 /// Longer than any operation takes, even on a busy machine.
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A simulated node that searches for contact points.
-struct Seeker {
+struct TestNode {
     discovery: Discovery,
     metrics: Metrics,
     log: Log,
@@ -59,14 +59,14 @@ impl Log {
     }
 }
 
-impl Seeker {
-    fn new(config: &DiscoveryConfig) -> Seeker {
+impl TestNode {
+    fn new(config: &DiscoveryConfig) -> TestNode {
         let metrics = Metrics::new("n1", "c1");
         let discovery = Discovery::new(config, Clock::start(), metrics.discovery.clone());
-        Seeker { discovery, metrics, log: Log::default() }
+        TestNode { discovery, metrics, log: Log::default() }
     }
 
-    async fn round(&self) -> Vec<String> {
+    async fn discover(&self) -> Vec<String> {
         let layers = tracing_subscriber::fmt().with_writer(self.log.clone()).with_ansi(false);
         let subscriber = layers.with_max_level(tracing::Level::DEBUG).finish();
         let found = self.discovery.round().with_subscriber(subscriber).await;
@@ -75,14 +75,14 @@ impl Seeker {
     }
 
     /// Searches repeatedly like a node, until `seen` returns true.
-    async fn rounds_until(&self, what: &str, seen: impl Fn(&[String]) -> bool) -> Vec<String> {
+    async fn discover_until(&self, what: &str, seen: impl Fn(&[String]) -> bool) -> Vec<String> {
         let began = Instant::now();
         loop {
-            let found = self.round().await;
+            let found = self.discover().await;
             if seen(&found) {
                 return found;
             }
-            assert!(began.elapsed() < LIMIT, "no {what}; last seen: {found:?}, {:?}", self.discovery.failing());
+            assert!(began.elapsed() < WAIT_TIMEOUT, "no {what}; last seen: {found:?}, {:?}", self.discovery.failing());
             tokio::time::sleep(self.discovery.next_pause()).await;
         }
     }

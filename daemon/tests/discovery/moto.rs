@@ -15,7 +15,7 @@ pub(crate) struct Moto<T> {
     child: Child,
     stdin: Option<ChildStdin>,
     stdout: BufReader<ChildStdout>,
-    pub(crate) told: T,
+    pub(crate) startup_info: T,
 }
 
 impl<T: DeserializeOwned> Moto<T> {
@@ -23,14 +23,14 @@ impl<T: DeserializeOwned> Moto<T> {
         let mut command = Command::new(environment().join("bin/python"));
         let mut child = command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (stdin, mut stdout) = (child.stdin.take(), BufReader::new(child.stdout.take().unwrap()));
-        let told = serde_json::from_str(&line(&mut stdout)).unwrap();
-        Moto { child, stdin, stdout, told }
+        let startup_info = serde_json::from_str(&line(&mut stdout)).unwrap();
+        Moto { child, stdin, stdout, startup_info }
     }
 }
 
 impl<T> Moto<T> {
     /// Sends a command to the script, and returns its response after the command is done.
-    pub(crate) fn say(&mut self, what: &str) -> String {
+    pub(crate) fn send_command(&mut self, what: &str) -> String {
         writeln!(self.stdin.as_mut().unwrap(), "{what}").unwrap();
         line(&mut self.stdout)
     }

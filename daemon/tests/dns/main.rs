@@ -11,7 +11,7 @@ mod server;
 mod standby;
 
 use hickory_proto::op::{Message, ResponseCode};
-use recording::{Over, differences, line, many, query, registrations};
+use recording::{DnsTransport, differences, line, many_instances, query, registrations};
 use serde_json::json;
 use server::{NAME, Server, ask};
 use std::io::{Read as _, Write as _};
@@ -30,7 +30,7 @@ fn recorded_queries_are_answered_as_consul_answered_them() {
 fn an_answer_changes_with_its_service_and_with_nothing_else() {
     let server = Server::start(&[]);
     let answers = |name: &str| {
-        let reply = ask(server.dns, &query(name, "A", None), Over::Udp);
+        let reply = ask(server.dns, &query(name, "A", None), DnsTransport::Udp);
         let reply = Message::from_vec(&reply).unwrap();
         let mut lines: Vec<String> = reply.answers.iter().map(line).collect();
         lines.sort();
@@ -57,7 +57,8 @@ fn an_answer_changes_with_its_service_and_with_nothing_else() {
     web("w2", "10.0.0.3", "passing");
     becomes("WEB.service.consul", &["WEB.service.consul. 0 A 10.0.0.3"]);
     becomes("w2.node.consul", &["w2.node.consul. 0 A 10.0.0.3"]);
-    let reverse = Message::from_vec(&ask(server.dns, &query("3.0.0.10.in-addr.arpa", "PTR", None), Over::Udp)).unwrap();
+    let reverse =
+        Message::from_vec(&ask(server.dns, &query("3.0.0.10.in-addr.arpa", "PTR", None), DnsTransport::Udp)).unwrap();
     assert_eq!(reverse.metadata.response_code, ResponseCode::Refused, "reverse lookups are for other servers");
     server.put("/v1/catalog/deregister", &json!({ "Node": "w2" }));
     becomes("web.service.consul", &[]);
@@ -68,16 +69,16 @@ fn an_answer_changes_with_its_service_and_with_nothing_else() {
 fn a_network_that_asks_too_often_over_udp_is_sent_to_tcp() {
     let limits = ["dns.rate_per_network=1", "dns.rate_burst=20", "dns.rate_exempt="];
     let server = Server::start(&limits);
-    many("m", 2).for_each(|registration| server.register(&registration));
+    many_instances("m", 2).for_each(|registration| server.register(&registration));
     let query = query("m.service.consul", "A", None);
     let replies: Vec<Message> =
-        (0..30).map(|_| Message::from_vec(&ask(server.dns, &query, Over::Udp)).unwrap()).collect();
+        (0..30).map(|_| Message::from_vec(&ask(server.dns, &query, DnsTransport::Udp)).unwrap()).collect();
     let whole = replies.iter().filter(|reply| reply.answers.len() == 2).count();
     // The start of the test used some of the limit.
     assert!((5..30).contains(&whole), "{whole} whole replies");
     let last = replies.last().unwrap();
     assert!(last.metadata.truncation && last.answers.is_empty());
-    assert_eq!(Message::from_vec(&ask(server.dns, &query, Over::Tcp)).unwrap().answers.len(), 2);
+    assert_eq!(Message::from_vec(&ask(server.dns, &query, DnsTransport::Tcp)).unwrap().answers.len(), 2);
 }
 
 #[test]
@@ -111,8 +112,9 @@ fn a_connection_answers_several_queries_and_one_too_many_is_closed() {
 #[test]
 fn a_node_without_a_cluster_refuses_queries_at_once() {
     let server = Server::start_without_cluster();
-    let reply = Message::from_vec(&ask(server.dns, &query("web.service.consul", "A", None), Over::Udp)).unwrap();
+    let reply =
+        Message::from_vec(&ask(server.dns, &query("web.service.consul", "A", None), DnsTransport::Udp)).unwrap();
     assert_eq!(reply.metadata.response_code, ResponseCode::ServFail);
-    let foreign = Message::from_vec(&ask(server.dns, &query("example.com", "A", None), Over::Udp)).unwrap();
+    let foreign = Message::from_vec(&ask(server.dns, &query("example.com", "A", None), DnsTransport::Udp)).unwrap();
     assert_eq!(foreign.metadata.response_code, ResponseCode::Refused);
 }

@@ -12,7 +12,7 @@ const RECORDING: &str = include_str!("recording.json");
 
 /// The protocol of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Over {
+pub(crate) enum DnsTransport {
     Udp,
     Tcp,
 }
@@ -46,12 +46,12 @@ pub(crate) fn registrations() -> Vec<Value> {
             "Service": { "ID": "crit", "Service": "dcrit", "Port": 1 },
         }),
     ];
-    all.extend(many("dmany", 60));
+    all.extend(many_instances("dmany", 60));
     all
 }
 
 /// Returns registrations of a service on this many hosts.
-pub(crate) fn many(name: &str, count: u32) -> impl Iterator<Item = Value> {
+pub(crate) fn many_instances(name: &str, count: u32) -> impl Iterator<Item = Value> {
     (0..count).map(move |n| {
         json!({
             "Node": format!("{name}{n:02}"), "Address": format!("10.7.{}.{}", (n + 1) >> 8, (n + 1) & 0xff),
@@ -75,26 +75,26 @@ pub(crate) fn query(name: &str, kind: &str, payload: Option<u16>) -> Vec<u8> {
 }
 
 /// Returns the differences from the recorded answers, one readable line for each. `node` is the name of the server that answers.
-pub(crate) fn differences(node: &str, mut ask: impl FnMut(&[u8], Over) -> Vec<u8>) -> Vec<String> {
+pub(crate) fn differences(node: &str, mut ask: impl FnMut(&[u8], DnsTransport) -> Vec<u8>) -> Vec<String> {
     let recording: Value = serde_json::from_str(RECORDING).unwrap();
     let mut wrong = Vec::new();
     for asked in recording["queries"].as_array().unwrap() {
         let (name, kind) = (asked["name"].as_str().unwrap(), asked["type"].as_str().unwrap());
-        let reply = Message::from_vec(&ask(&query(name, kind, None), Over::Udp)).unwrap();
-        let (found, expected) = (described(&reply, node), expected(name, kind, &asked["response"]));
+        let reply = Message::from_vec(&ask(&query(name, kind, None), DnsTransport::Udp)).unwrap();
+        let (found, expected) = (to_recorded(&reply, node), expected(name, kind, &asked["response"]));
         if found != expected {
             wrong.push(format!("{name} {kind}\n  expected {expected}\n  found    {found}"));
         }
     }
     for asked in recording["big_answer_60_instances"].as_array().unwrap() {
         let payload = asked["edns_payload"].as_u64().map(|payload| u16::try_from(payload).unwrap());
-        let over = if asked["transport"] == "tcp" { Over::Tcp } else { Over::Udp };
+        let over = if asked["transport"] == "tcp" { DnsTransport::Tcp } else { DnsTransport::Udp };
         let query = query("dmany.service.consul", asked["type"].as_str().unwrap(), payload);
         let reply = Message::from_vec(&ask(&query, over)).unwrap();
         let found = [reply.answers.len(), reply.additionals.len()];
         let recorded = ["answers", "additional"].map(|part| usize::try_from(asked[part].as_u64().unwrap()).unwrap());
         // This differs on purpose, so that a client learns that there are more records.
-        let is_cut = over == Over::Udp && recorded[0] < 60;
+        let is_cut = over == DnsTransport::Udp && recorded[0] < 60;
         if found != recorded || reply.metadata.truncation != is_cut {
             wrong.push(format!("{asked}: found {found:?}, truncated: {}", reply.metadata.truncation));
         }
@@ -130,7 +130,7 @@ fn expected(name: &str, kind: &str, recorded: &Value) -> Value {
 }
 
 /// Converts a reply to the form of the recording.
-fn described(reply: &Message, node: &str) -> Value {
+fn to_recorded(reply: &Message, node: &str) -> Value {
     let section = |records: &[Record]| {
         let mut lines: Vec<String> = records.iter().map(|record| line(record).replace(node, "{{node}}")).collect();
         lines.sort();

@@ -2,7 +2,7 @@
 
 use crate::client::{self, Address, Request};
 use crate::port::own_address;
-use crate::recording::{Over, query};
+use crate::recording::{DnsTransport, query};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
@@ -11,10 +11,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// An election takes a second, and longer on a busy machine.
-const START_MAX: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The name of the node, which is not part of any other name.
 pub(crate) const NAME: &str = "server-1";
-const REPLY_MAX: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running node, killed when dropped.
 pub(crate) struct Server {
@@ -35,12 +35,12 @@ impl Server {
         let server = Server::start_until("/health/ready", settings, variables);
         let zone = query("consul", "SOA", None);
         // The last four bits of the flags are the response code.
-        server.wait_until("answers from its state", || ask(server.dns, &zone, Over::Udp)[3] & 0xf == 0);
+        server.wait_until("answers from its state", || ask(server.dns, &zone, DnsTransport::Udp)[3] & 0xf == 0);
         server
     }
 
     pub(crate) fn wait_until(&self, what: &str, is_so: impl Fn() -> bool) {
-        let end = Instant::now() + START_MAX;
+        let end = Instant::now() + START_TIMEOUT;
         while !is_so() {
             assert!(Instant::now() < end, "konsuld never {what}");
             std::thread::sleep(Duration::from_millis(50));
@@ -89,11 +89,11 @@ impl Drop for Server {
 }
 
 /// Sends a query and returns the reply.
-pub(crate) fn ask(server: SocketAddr, query: &[u8], over: Over) -> Vec<u8> {
+pub(crate) fn ask(server: SocketAddr, query: &[u8], over: DnsTransport) -> Vec<u8> {
     match over {
-        Over::Udp => {
+        DnsTransport::Udp => {
             let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-            socket.set_read_timeout(Some(REPLY_MAX)).unwrap();
+            socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
             socket.connect(server).unwrap();
             socket.send(query).unwrap();
             let mut reply = vec![0; 65_535];
@@ -101,9 +101,9 @@ pub(crate) fn ask(server: SocketAddr, query: &[u8], over: Over) -> Vec<u8> {
             reply.truncate(length);
             reply
         }
-        Over::Tcp => {
+        DnsTransport::Tcp => {
             let mut stream = TcpStream::connect(server).unwrap();
-            stream.set_read_timeout(Some(REPLY_MAX)).unwrap();
+            stream.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
             stream.write_all(&u16::try_from(query.len()).unwrap().to_be_bytes()).unwrap();
             stream.write_all(query).unwrap();
             let mut length = [0; 2];

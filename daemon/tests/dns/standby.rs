@@ -1,7 +1,7 @@
 //! A node beside a Consul that is in charge.
 
 use crate::client::{self, Request};
-use crate::recording::{Over, query};
+use crate::recording::{DnsTransport, query};
 use crate::server::{Server, ask};
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::rdata::opt::EdnsOption;
@@ -25,13 +25,13 @@ fn served(server: &Server, secret: &str) -> [bool; 3] {
     stream.write_all(&[&u16::try_from(query.len()).unwrap().to_be_bytes(), &query[..]].concat()).unwrap();
     [
         client::send(server.http, &request).unwrap().status == 200,
-        !Message::from_vec(&ask(server.dns, &query, Over::Udp)).unwrap().answers.is_empty(),
+        !Message::from_vec(&ask(server.dns, &query, DnsTransport::Udp)).unwrap().answers.is_empty(),
         stream.read(&mut [0]).unwrap() > 0,
     ]
 }
 
 #[test]
-fn only_the_comparison_is_served_while_consul_has_its_ports() {
+fn standby_serves_only_the_migration_comparison_while_consul_runs() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name| dir.path().join(name);
     fs::write(file("konsul-serves"), "").unwrap();
@@ -44,7 +44,7 @@ fn only_the_comparison_is_served_while_consul_has_its_ports() {
     assert_eq!(served(&server, "none"), [false, true, true]);
     fs::remove_file(file("consul-is-replaced")).unwrap();
     assert_eq!(served(&server, "none"), [false; 3]);
-    let foreign = Message::from_vec(&ask(server.dns, &query("other.test", "A", None), Over::Udp)).unwrap();
+    let foreign = Message::from_vec(&ask(server.dns, &query("other.test", "A", None), DnsTransport::Udp)).unwrap();
     assert_eq!(foreign.metadata.response_code, ResponseCode::Refused);
 
     fs::write(file("comparison-http.secret"), "first").unwrap();

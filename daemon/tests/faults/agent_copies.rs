@@ -1,9 +1,9 @@
 //! Agents on hosts that come and go without an operator: copies of a running host, and hosts of an autoscaling group.
 
 use crate::support::agents::use_token_file;
-use crate::support::agents::{REMOVED, agents, join, register, servers, token_of, wait_ready, wait_status};
-use crate::support::ask;
-use crate::support::wait::so;
+use crate::support::agents::{EXIT_REMOVED, agents, join, register, servers, token_of, wait_ready, wait_status};
+use crate::support::send_as;
+use crate::support::wait::ensure;
 use crate::support::{Node, konsulctl, wait_until};
 use serde_json::{Value, json};
 use std::fs;
@@ -26,7 +26,7 @@ fn a_copy_of_a_running_host_joins_under_its_own_name_and_the_first_host_loses_no
     join(first, &token);
     wait_status(server, first, "serfHealth", "passing");
     register(first, &json!({ "Name": "web", "Check": { "CheckID": "beat", "TTL": "1h", "Status": "passing" } }));
-    let session: Value = ask(first, "", "PUT /v1/session/create", "{}").json();
+    let session: Value = send_as(first, "", "PUT /v1/session/create", "{}").json();
     let session = format!("/v1/session/info/{}", session["ID"].as_str().unwrap());
 
     copy_disk(first, copy);
@@ -36,7 +36,7 @@ fn a_copy_of_a_running_host_joins_under_its_own_name_and_the_first_host_loses_no
     wait_status(server, copy, "serfHealth", "passing");
     println!("the copy was a host of its own after {} ms", began.elapsed().as_millis());
     wait_ready(copy);
-    let nodes = konsulctl::done(server, "nodes");
+    let nodes = konsulctl::run_ok(server, "nodes");
     assert!([first, copy].iter().all(|host| nodes.contains(&host.name)), "{nodes}");
 
     assert!(first.is_running() && !first.log_text().contains("is a copy"));
@@ -61,7 +61,7 @@ pub(crate) fn define(host: &Node, dir: &Path, service: &str) {
 fn wait_service(server: &Node, host: &Node, service: &str) {
     wait_until(&format!("{} has only the service {service}", host.name), || {
         let found = services_of(server, host);
-        so(found == [service], format!("{found:?}"))
+        ensure(found == [service], format!("{found:?}"))
     });
 }
 
@@ -80,7 +80,7 @@ fn a_copy_with_other_files_changes_no_service_of_the_first_host() {
     wait_service(server, first, "db");
     copy_disk(first, copy);
     copy.start();
-    copy.wait_waiting();
+    copy.wait_joinable();
     assert_eq!(services_of(server, first), ["db"]);
 
     // A restarted agent is not a copy.
@@ -95,11 +95,11 @@ fn a_copy_with_other_files_changes_no_service_of_the_first_host() {
 fn a_copy_without_a_token_waits_for_one_and_a_copy_with_the_same_name_stops() {
     let cluster = agents(1, 2);
     let [server, first, copy] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
-    konsulctl::done(server, &format!("cluster remove {}", copy.name));
-    assert_eq!(copy.ended().code(), REMOVED);
+    konsulctl::run_ok(server, &format!("cluster remove {}", copy.name));
+    assert_eq!(copy.wait_exit().code(), EXIT_REMOVED);
     copy_disk(first, copy);
     copy.start();
-    copy.wait_waiting();
+    copy.wait_joinable();
     copy.terminate();
     assert!(!copy.data_dir.join("agent.json").exists(), "it keeps the identity of the other host");
 
@@ -108,7 +108,7 @@ fn a_copy_without_a_token_waits_for_one_and_a_copy_with_the_same_name_stops() {
     use_token_file(copy, &token_of(server), &cluster.dir.join("token"));
     copy.replace_in_config(&format!("name = {:?}", copy.name), &format!("name = {:?}", first.name));
     copy.start();
-    assert_eq!(copy.ended().code(), REMOVED);
+    assert_eq!(copy.wait_exit().code(), EXIT_REMOVED);
     copy.wait_log(&["is a copy", "change its host name"]);
     wait_status(server, first, "serfHealth", "passing");
     wait_ready(first);
@@ -128,7 +128,7 @@ fn a_restarted_agent_is_not_mistaken_for_a_copy() {
     register(agent, &json!({ "Name": "db" }));
     wait_until("the servers have the second service", || {
         let found = cluster.nodes[0].get("/v1/catalog/service/db").map_err(|error| error.to_string())?;
-        so(found.json::<Value>() != json!([]), found.to_string())
+        ensure(found.json::<Value>() != json!([]), found.to_string())
     });
     assert!(!agent.log_text().contains("is a copy"));
     assert_eq!(agent.get("/v1/agent/services").unwrap().json::<Value>()["web"]["Service"], "web");
@@ -138,8 +138,8 @@ fn a_restarted_agent_is_not_mistaken_for_a_copy() {
 fn a_host_of_an_autoscaling_group_joins_with_a_token_that_is_valid_until_it_is_revoked() {
     let cluster = servers(1, 1);
     let [server, host] = [&cluster.nodes[0], &cluster.spare[0]];
-    join(host, &konsulctl::done(server, "cluster generate-token --role agent --autoscale"));
-    let tokens = konsulctl::done(server, "cluster tokens");
+    join(host, &konsulctl::run_ok(server, "cluster generate-token --role agent --autoscale"));
+    let tokens = konsulctl::run_ok(server, "cluster tokens");
     let listed = tokens.lines().find(|line| line.contains("until revoked"));
     assert!(listed.is_some_and(|line| line.contains(&host.name)), "{tokens}");
 }

@@ -1,15 +1,15 @@
 //! Agents as operators see them: the list of hosts, the services that these may have, and a new CA of the cluster.
 
 use crate::support::agents::{agents, register, wait_ready, wait_status};
-use crate::support::ask;
-use crate::support::wait::so;
+use crate::support::send_as;
+use crate::support::wait::ensure;
 use crate::support::{Http, Node, konsulctl, wait_until};
 use konsul_api::time::parse_rfc3339;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-fn shown(host: &Node, line: &str) -> Vec<Value> {
-    serde_json::from_str(&konsulctl::done(host, line)).unwrap()
+fn listed_rows(host: &Node, line: &str) -> Vec<Value> {
+    serde_json::from_str(&konsulctl::run_ok(host, line)).unwrap()
 }
 
 #[test]
@@ -18,14 +18,14 @@ fn the_list_of_hosts_names_servers_agents_and_others_and_when_a_silent_agent_was
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     wait_status(server, agent, "serfHealth", "passing");
     wait_status(server, server, "serfHealth", "passing");
-    let reply = ask(server, "", "PUT /v1/catalog/register", r#"{"Node":"printer","Address":"10.9.9.9"}"#);
+    let reply = send_as(server, "", "PUT /v1/catalog/register", r#"{"Node":"printer","Address":"10.9.9.9"}"#);
     assert_eq!(reply.status, 200, "{reply}");
     wait_until("the agent has reported its version", || {
-        let hosts = shown(agent, "nodes --json");
+        let hosts = listed_rows(agent, "nodes --json");
         let own = hosts.iter().find(|host| host["name"] == agent.name.as_str());
-        so(own.is_some_and(|own| own["version"] == env!("CARGO_PKG_VERSION")), format!("{hosts:?}"))
+        ensure(own.is_some_and(|own| own["version"] == env!("CARGO_PKG_VERSION")), format!("{hosts:?}"))
     });
-    let hosts = shown(agent, "nodes --json");
+    let hosts = listed_rows(agent, "nodes --json");
     let kind = |host: &Value| [&host["name"], &host["kind"]].map(|text| text.as_str().unwrap().to_owned());
     let kinds: BTreeSet<[String; 2]> = hosts.iter().map(kind).collect();
     let expected = [[server.name.as_str(), "server"], [agent.name.as_str(), "agent"], ["printer", "external"]];
@@ -35,61 +35,62 @@ fn the_list_of_hosts_names_servers_agents_and_others_and_when_a_silent_agent_was
     assert_eq!(members(agent), of_server);
     let own = of_server.iter().find(|member| member["Name"] == agent.name.as_str()).unwrap();
     assert_eq!((&own["Tags"]["role"], &own["Status"]), (&json!("node"), &json!(1)));
-    assert!(konsulctl::done(agent, "cluster status").contains("an agent that uses the server"));
+    assert!(konsulctl::run_ok(agent, "cluster status").contains("an agent that uses the server"));
 
-    assert_eq!(shown(server, "nodes --silent --json"), Vec::<Value>::new());
+    assert_eq!(listed_rows(server, "nodes --silent --json"), Vec::<Value>::new());
     agent.kill9();
     wait_status(server, agent, "serfHealth", "critical");
-    let silent = shown(server, "nodes --silent --json");
+    let silent = listed_rows(server, "nodes --silent --json");
     assert!(silent.len() == 1 && silent[0]["name"] == agent.name.as_str(), "{silent:?}");
     assert!(parse_rfc3339(silent[0]["heard"].as_str().unwrap()).is_some(), "{silent:?}");
     agent.start();
     wait_status(server, agent, "serfHealth", "passing");
-    assert_eq!(shown(server, "nodes --silent --json"), Vec::<Value>::new());
+    assert_eq!(listed_rows(server, "nodes --silent --json"), Vec::<Value>::new());
 }
 
 #[test]
-fn an_agent_may_always_restart_and_its_server_does_nothing_for_that() {
+fn an_agent_may_always_restart_without_affecting_its_server() {
     let cluster = agents(3, 1);
     let agent = &cluster.spare[0];
-    let answer: Value =
-        serde_json::from_str(&konsulctl::done(agent, "cluster can-restart --hand-over --json")).unwrap();
-    assert_eq!((&answer["can_restart"], &answer["leads_others"]), (&json!(true), &json!(false)), "{answer}");
+    let response: Value =
+        serde_json::from_str(&konsulctl::run_ok(agent, "cluster can-restart --hand-over --json")).unwrap();
+    assert_eq!((&response["can_restart"], &response["leads_others"]), (&json!(true), &json!(false)), "{response}");
     // If the server of the agent had announced a restart, the others would have to wait for half a minute.
     let used = agent.status().unwrap().node.name;
     let other = cluster.nodes.iter().find(|node| node.name != used).unwrap();
-    konsulctl::done(other, "cluster can-restart --hand-over --wait 25s");
+    konsulctl::run_ok(other, "cluster can-restart --hand-over --wait 25s");
     other.kill9();
-    let answer = konsulctl::done(agent, "cluster can-restart");
-    assert!(answer.starts_with("yes: this host is an agent"), "{answer}");
+    let response = konsulctl::run_ok(agent, "cluster can-restart");
+    assert!(response.starts_with("yes: this host is an agent"), "{response}");
 }
 
 #[test]
 fn with_access_control_a_role_limits_the_services_of_agents() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
-    let root = konsulctl::done(server, "acl enable --anonymous none");
-    let add =
-        |service: &str| ask(agent, &root, "PUT /v1/agent/service/register", &json!({ "Name": service }).to_string());
+    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    let add = |service: &str| {
+        send_as(agent, &root, "PUT /v1/agent/service/register", &json!({ "Name": service }).to_string())
+    };
     assert_eq!(add("db").status, 200, "without the role, nothing limits them");
     let rules = r#"service_prefix "web" { policy = "write" }"#;
     for (line, body) in [
         ("PUT /v1/acl/policy", json!({ "Name": "hosts", "Rules": rules })),
         ("PUT /v1/acl/role", json!({ "Name": "konsul-agents", "Policies": [{ "Name": "hosts" }] })),
     ] {
-        let reply = ask(server, &root, line, &body.to_string());
+        let reply = send_as(server, &root, line, &body.to_string());
         assert_eq!(reply.status, 200, "{reply}");
     }
     assert_eq!(add("web-1").status, 200);
     let refused = add("cache");
     assert_eq!((refused.status, refused.header("X-Konsul-Missing")), (403, Some("service:write cache")), "{refused}");
     assert!(refused.text().contains("the role `konsul-agents` lacks service:write"), "{refused}");
-    let found: Vec<Value> = ask(server, &root, "GET /v1/catalog/service/cache", "").json();
+    let found: Vec<Value> = send_as(server, &root, "GET /v1/catalog/service/cache", "").json();
     assert!(found.is_empty(), "{found:?}");
 }
 
 #[test]
-fn an_agent_that_restarts_while_the_authority_is_replaced_finds_its_servers() {
+fn an_agent_that_restarts_while_the_ca_is_replaced_finds_its_servers() {
     let cluster = agents(3, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     register(agent, &json!({ "Name": "web" }));
@@ -98,22 +99,22 @@ fn an_agent_that_restarts_while_the_authority_is_replaced_finds_its_servers() {
         agent.start();
         wait_ready(agent);
     };
-    konsulctl::done(server, "ca rotate");
+    konsulctl::run_ok(server, "ca rotate");
     wait_until("the new CA is the only one", || {
         restart();
-        let status: Value = serde_json::from_str(&konsulctl::done(server, "ca status --json")).unwrap();
-        so(status["rotating"] == false, status.to_string())
+        let status: Value = serde_json::from_str(&konsulctl::run_ok(server, "ca status --json")).unwrap();
+        ensure(status["rotating"] == false, status.to_string())
     });
     restart();
     assert_eq!(agent.get("/v1/agent/services").unwrap().json::<Value>()["web"]["Service"], "web");
 }
 
 #[test]
-fn a_host_that_sends_too_many_requests_takes_nothing_from_hosts_with_the_same_address() {
+fn agents_with_the_same_address_have_separate_rate_limits() {
     let cluster = agents(1, 2);
     let [server, flooding, other] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
     server.replace_in_config("[http]\n", "[http]\nrate_exempt = []\nrate_per_client = 5\nrate_burst = 500\n");
-    server.hang_up();
+    server.sighup();
     server.wait_log(&["configuration reloaded", "http.rate_per_client"]);
     let ask = |client: &mut Http| client.get("/v1/kv/absent?consistent").unwrap();
     let mut client = flooding.client();

@@ -1,10 +1,10 @@
 //! All requests of an agent share one connection: many blocking queries, slow clients, and servers that stop or have another version.
 
-use crate::agent_reads::wait_waiting;
+use crate::agent_reads::wait_blocking_queries;
 use crate::support::agents::{WEB, agents, register, wait_addresses, wait_ready, wait_status};
-use crate::support::node::own_program;
-use crate::support::wait::so;
-use crate::support::{Cluster, Http, Node, ask, wait_until};
+use crate::support::node::own_binary;
+use crate::support::wait::ensure;
+use crate::support::{Cluster, Http, Node, send_as, wait_until};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 const WATCHERS: u32 = 150;
 const WATCH_TIMEOUT: Duration = Duration::from_secs(120);
 
-fn sent(host: &Node, line: &str, headers: &str) -> TcpStream {
+fn send_request(host: &Node, line: &str, headers: &str) -> TcpStream {
     let mut client = TcpStream::connect(host.http).unwrap();
     client.set_read_timeout(Some(WATCH_TIMEOUT)).unwrap();
     client.write_all(format!("{line} HTTP/1.1\r\nHost: x\r\n{headers}\r\n").as_bytes()).unwrap();
@@ -29,8 +29,8 @@ fn status(mut client: &TcpStream) -> String {
     String::from_utf8_lossy(&line[9..]).into_owned()
 }
 
-fn waiting(host: &Node, count: u32, mode: &str) -> Vec<TcpStream> {
-    (0..count).map(|n| sent(host, &format!("GET /v1/kv/job{n}?index=1000000&wait=10m{mode}"), "")).collect()
+fn start_watchers(host: &Node, count: u32, mode: &str) -> Vec<TcpStream> {
+    (0..count).map(|n| send_request(host, &format!("GET /v1/kv/job{n}?index=1000000&wait=10m{mode}"), "")).collect()
 }
 
 fn open_files(host: &Node) -> usize {
@@ -66,7 +66,7 @@ fn while_watched(cluster: &Cluster, key: &str, meanwhile: impl FnOnce()) {
     watchers.into_iter().for_each(|watcher| watcher.join().unwrap());
 }
 
-fn restart_in_turn(cluster: &Cluster, program: &Path) {
+fn rolling_restart(cluster: &Cluster, program: &Path) {
     for server in &cluster.nodes {
         server.terminate();
         server.install(program);
@@ -78,7 +78,7 @@ fn restart_in_turn(cluster: &Cluster, program: &Path) {
 fn wait_few_connections(cluster: &Cluster) {
     wait_until("the queries share a connection", || {
         let files = open_files(server_of_watchers(cluster));
-        so(files < WATCHERS as usize, format!("{files} open files"))
+        ensure(files < WATCHERS as usize, format!("{files} open files"))
     });
 }
 
@@ -87,7 +87,7 @@ fn blocking_queries_share_a_connection_and_none_fails_while_servers_restart_or_a
     let cluster = agents(3, 1);
     while_watched(&cluster, "key", || {
         wait_few_connections(&cluster);
-        restart_in_turn(&cluster, &own_program());
+        rolling_restart(&cluster, &own_binary());
         server_of_watchers(&cluster).kill9();
         wait_few_connections(&cluster);
     });
@@ -99,27 +99,27 @@ fn clients_that_stop_reading_or_sending_affect_no_other_client() {
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     let value = vec![b'x'; 500_000];
     (0..30).for_each(|n| assert!(agent.client().put(&format!("big/{n}"), "", &value).unwrap().is_true()));
-    let session: Value = ask(agent, "", "PUT /v1/session/create", r#"{"TTL":"10m","Checks":[]}"#).json();
-    let _watchers = waiting(agent, 3, "");
-    wait_waiting(server, 3);
+    let session: Value = send_as(agent, "", "PUT /v1/session/create", r#"{"TTL":"10m","Checks":[]}"#).json();
+    let _watchers = start_watchers(agent, 3, "");
+    wait_blocking_queries(server, 3);
     // Together, they hold more than the library's default window of a connection.
-    let readers = [(); 12].map(|()| sent(agent, "GET /v1/kv/big?recurse", ""));
+    let readers = [(); 12].map(|()| send_request(agent, "GET /v1/kv/big?recurse", ""));
     assert!(readers.iter().all(|reader| status(reader) == "200"));
-    let upload = |_| sent(agent, "PUT /v1/kv/never", "User-Agent: stuck\r\nContent-Length: 70000\r\n");
+    let upload = |_| send_request(agent, "PUT /v1/kv/never", "User-Agent: stuck\r\nContent-Length: 70000\r\n");
     let uploads: Vec<_> = (0..130).map(upload).collect();
     let others_are_served = || {
         let renewal = format!("PUT /v1/session/renew/{}", session["ID"].as_str().unwrap());
-        assert_eq!(status(&sent(agent, &renewal, "User-Agent: stuck\r\n")), "200");
+        assert_eq!(status(&send_request(agent, &renewal, "User-Agent: stuck\r\n")), "200");
         assert!(agent.client().put("a", "", &value).unwrap().is_true());
         assert!(agent.get("/v1/kv/a?raw").unwrap().body == value);
     };
     others_are_served();
     drop((readers, uploads));
     assert_eq!(agent.client().put("a", "", &vec![0; 2 << 20]).unwrap().status, 413);
-    assert_eq!(status(&sent(agent, "GET /v1/kv/never", &format!("Cookie: {}\r\n", "~".repeat(60_000)))), "404");
+    assert_eq!(status(&send_request(agent, "GET /v1/kv/never", &format!("Cookie: {}\r\n", "~".repeat(60_000)))), "404");
     others_are_served();
     // A change of the connection would have ended them.
-    wait_waiting(server, 3);
+    wait_blocking_queries(server, 3);
 }
 
 #[test]
@@ -129,9 +129,9 @@ fn no_blocking_query_delays_a_stop_even_if_the_other_side_is_paused() {
     for (stopped, paused, expected) in
         [(agent, None, Some("404")), (agent, Some(server), Some("500")), (server, Some(agent), None)]
     {
-        wait_waiting(server, 0);
-        let clients = ["", "&consistent"].map(|mode| waiting(agent, 2, mode));
-        wait_waiting(server, 4);
+        wait_blocking_queries(server, 0);
+        let clients = ["", "&consistent"].map(|mode| start_watchers(agent, 2, mode));
+        wait_blocking_queries(server, 4);
         paused.into_iter().for_each(Node::pause);
         let began = Instant::now();
         stopped.terminate();
@@ -154,7 +154,7 @@ fn writes_that_were_sent_to_a_paused_agent_succeed() {
     wait_status(server, agent, "serfHealth", "passing");
     agent.pause();
     wait_status(server, agent, "serfHealth", "critical");
-    let writes = [(); 20].map(|()| sent(agent, "PUT /v1/kv/a", ""));
+    let writes = [(); 20].map(|()| send_request(agent, "PUT /v1/kv/a", ""));
     agent.resume();
     assert_eq!(writes.each_ref().map(status), ["200"; 20]);
 }
@@ -169,10 +169,10 @@ fn agents_of_both_versions_serve_while_their_servers_are_rolled_back_and_upgrade
         register(agent, &json!({ "Name": "web", "Address": address }));
         wait_addresses(agent, &[address]);
     };
-    while_watched(&cluster, "back", || restart_in_turn(&cluster, &before));
+    while_watched(&cluster, "back", || rolling_restart(&cluster, &before));
     is_discovered(WEB);
     while_watched(&cluster, "forward", || {
-        restart_in_turn(&cluster, &own_program());
+        rolling_restart(&cluster, &own_binary());
         wait_few_connections(&cluster);
     });
     agent.terminate();

@@ -1,22 +1,22 @@
 //! Changes of the services and checks of an agent while no server answers.
 
 use crate::support::agents::{agents, join, register, token_of, wait_ready};
-use crate::support::ask;
-use crate::support::wait::so;
-use crate::support::{Node, Options, Timing, entered, konsulctl, net, skip, wait_until};
+use crate::support::send_as;
+use crate::support::wait::ensure;
+use crate::support::{Node, Options, Timing, joined_cluster, konsulctl, net, skip, wait_until};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 #[test]
-fn changes_without_a_server_wait_and_are_made_later_with_the_rights_of_their_client() {
+fn changes_during_an_outage_are_queued_and_applied_with_the_permissions_of_their_client() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
-    let root = konsulctl::done(server, "acl enable --anonymous none");
-    let old = ask(agent, &root, "PUT /v1/agent/service/register", r#"{"Name":"old"}"#);
+    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    let old = send_as(agent, &root, "PUT /v1/agent/service/register", r#"{"Name":"old"}"#);
     assert_eq!((old.status, old.header("x-konsul-pending")), (200, None), "{old}");
     let db = r#"{"Name":"db"}"#;
-    assert_eq!(ask(agent, "", "PUT /v1/agent/service/register", db).status, 403);
+    assert_eq!(send_as(agent, "", "PUT /v1/agent/service/register", db).status, 403);
 
     server.terminate();
     // The agent asks a server for services of other hosts, and names the id in the path.
@@ -31,14 +31,14 @@ fn changes_without_a_server_wait_and_are_made_later_with_the_rights_of_their_cli
         (root.as_str(), long_id.as_str(), ""),
         ("unknown", "PUT /v1/agent/service/register", db),
     ] {
-        let reply = ask(agent, token, line, body);
+        let reply = send_as(agent, token, line, body);
         assert_eq!((reply.status, reply.header("x-konsul-pending")), (200, Some("1")), "{line}: {reply}");
     }
-    let told = konsulctl::done(agent, "services register --name cli");
-    assert_eq!(told, "not registered yet: cli; the change waits until a server answers");
+    let reported = konsulctl::run_ok(agent, "services register --name cli");
+    assert_eq!(reported, "not registered yet: cli; the change waits until a server answers");
     // The agent knows that clients without a token have no permissions.
-    assert_eq!(ask(agent, "", "PUT /v1/agent/service/register", db).status, 403);
-    let invalid = ask(agent, &root, "PUT /v1/agent/service/register", "{}");
+    assert_eq!(send_as(agent, "", "PUT /v1/agent/service/register", db).status, 403);
+    let invalid = send_as(agent, &root, "PUT /v1/agent/service/register", "{}");
     assert_eq!(invalid.status, 400, "{invalid}");
     let file = agent.data_dir.join("pending.json");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
@@ -47,13 +47,13 @@ fn changes_without_a_server_wait_and_are_made_later_with_the_rights_of_their_cli
     agent.start();
     wait_until("the agent has read the file", || {
         let health = agent.get("/health/ready").map_err(|error| error.to_string())?.text();
-        so(health.contains("wait for a server: 6") && health.contains(r#""queued_changes":6"#), health)
+        ensure(health.contains("wait for a server: 6") && health.contains(r#""queued_changes":6"#), health)
     });
     server.start();
-    wait_until("no change waits", || so(!file.exists(), "the file still exists"));
-    let host: Value = ask(server, &root, &format!("GET /v1/catalog/node/{}", agent.name), "").json();
+    wait_until("no change waits", || ensure(!file.exists(), "the file still exists"));
+    let host: Value = send_as(server, &root, &format!("GET /v1/catalog/node/{}", agent.name), "").json();
     assert_eq!(host["Services"].as_object().unwrap().keys().collect::<Vec<_>>(), ["cli", "web"], "{host}");
-    let checks: Vec<Value> = ask(server, &root, "GET /v1/health/checks/web", "").json();
+    let checks: Vec<Value> = send_as(server, &root, "GET /v1/health/checks/web", "").json();
     assert!(checks.len() == 1 && checks[0]["Status"] == "passing", "{checks:?}");
     agent.wait_log(&["refused and dropped", "db"]);
     assert!(!agent.log_text().contains(&root), "the log contains the token of a client");
@@ -70,21 +70,21 @@ fn a_server_without_a_leader_does_not_end_an_outage() {
     cluster.nodes.iter().filter(|node| node.name != leader.name).for_each(|node| node.kill9());
     wait_until("the agent knows that no server has a leader", || {
         let (code, reasons) = agent.ready()?;
-        so(code == 503, format!("{reasons:?}"))
+        ensure(code == 503, format!("{reasons:?}"))
     });
-    let reply = ask(agent, "", "PUT /v1/agent/service/register", r#"{"Name":"db"}"#);
+    let reply = send_as(agent, "", "PUT /v1/agent/service/register", r#"{"Name":"db"}"#);
     assert_eq!((reply.status, reply.header("x-konsul-pending")), (200, Some("1")), "{reply}");
     let script = r#"{"Name":"job","Check":{"Args":["true"],"Interval":"5s"}}"#;
     for host in [agent, leader] {
-        let reply = ask(host, "", "PUT /v1/agent/service/register", script);
+        let reply = send_as(host, "", "PUT /v1/agent/service/register", script);
         assert!(reply.text().contains("Scripts are disabled"), "it is not queued: {reply}");
     }
     // While a change waits, the agent asks for a server that can make it.
-    let questions = || leader.metric("konsul_http_requests_total", "/v1/internal/agent/rights").unwrap_or(0.0);
-    let before = questions();
+    let requests = || leader.metric("konsul_http_requests_total", "/v1/internal/agent/rights").unwrap_or(0.0);
+    let before = requests();
     wait_until("the server has answered the agent twice", || {
-        let sent = questions() - before;
-        so(sent >= 2.0, sent.to_string())
+        let sent = requests() - before;
+        ensure(sent >= 2.0, sent.to_string())
     });
     let reply = agent.get(read).unwrap();
     assert!(reply.status == 200 && reply.header("Age").is_some(), "{reply}");
@@ -102,7 +102,7 @@ fn an_agent_that_reaches_no_server_reports_it_at_once_and_names_its_servers() {
     server.kill9();
     wait_until("the agent knows that it reaches no server", || {
         let (code, reasons) = agent.ready()?;
-        so(code == 503, format!("{reasons:?}"))
+        ensure(code == 503, format!("{reasons:?}"))
     });
     let status = konsulctl::run(agent, "cluster status");
     let why = String::from_utf8(status.stderr).unwrap();
@@ -114,10 +114,10 @@ fn an_agent_that_reaches_no_server_reports_it_at_once_and_names_its_servers() {
 
 #[test]
 fn an_agent_changes_to_a_server_that_has_a_leader() {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
-    let cluster = entered(Options { nodes: 3, spare: 1, net: true, timing: Timing::Lan, ..Options::default() });
+    let cluster = joined_cluster(Options { nodes: 3, spare: 1, net: true, timing: Timing::Lan, ..Options::default() });
     let agent = &cluster.spare[0];
     join(agent, &token_of(&cluster.nodes[0]));
     let used = || {
@@ -131,9 +131,9 @@ fn an_agent_changes_to_a_server_that_has_a_leader() {
     let others = (1..=3).filter(|other| *other != own);
     cluster.net().cut(&others.flat_map(|other| [(own, other), (other, own)]).collect::<Vec<_>>());
     wait_until("the agent has left its server, and writes", || {
-        so(used() != first, "it uses the same one")?;
+        ensure(used() != first, "it uses the same one")?;
         let reply = agent.client().put("a", "", b"1").map_err(|error| error.to_string())?;
-        so(reply.is_true(), reply.to_string())
+        ensure(reply.is_true(), reply.to_string())
     });
 }
 
@@ -142,22 +142,22 @@ fn a_server_without_a_leader_queues_changes_like_an_agent() {
     let cluster = agents(3, 0);
     let (server, others) = cluster.nodes.split_first().unwrap();
     cluster.wait_healthy();
-    let root = konsulctl::done(server, "acl enable --anonymous none");
-    assert_eq!(ask(server, &root, "PUT /v1/agent/service/register", r#"{"Name":"old"}"#).status, 200);
+    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    assert_eq!(send_as(server, &root, "PUT /v1/agent/service/register", r#"{"Name":"old"}"#).status, 200);
     others.iter().for_each(Node::kill9);
     for (line, body) in [("register", r#"{"Name":"new"}"#), ("deregister/old", "")] {
         let line = format!("PUT /v1/agent/service/{line}");
-        let reply = ask(server, &root, &line, body);
+        let reply = send_as(server, &root, &line, body);
         assert_eq!((reply.status, reply.header("x-konsul-pending")), (200, Some("1")), "{line}: {reply}");
         for token in ["", "unknown"] {
-            assert_eq!(ask(server, token, &line, body).status, 403, "{line}");
+            assert_eq!(send_as(server, token, &line, body).status, 403, "{line}");
         }
     }
     assert!(server.get("/health/ready").unwrap().text().contains("wait for a server: 2"));
     assert!(server.get("/health/ready").unwrap().text().contains(r#""queued_changes":2"#));
     server.kill9();
     cluster.nodes.iter().for_each(Node::start);
-    wait_until("no change waits", || so(!server.data_dir.join("pending.json").exists(), "the file still exists"));
-    let services: Value = ask(server, &root, "GET /v1/agent/services", "").json();
+    wait_until("no change waits", || ensure(!server.data_dir.join("pending.json").exists(), "the file still exists"));
+    let services: Value = send_as(server, &root, "GET /v1/agent/services", "").json();
     assert_eq!(services.as_object().unwrap().keys().collect::<Vec<_>>(), ["new"]);
 }

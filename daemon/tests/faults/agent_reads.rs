@@ -1,8 +1,8 @@
 //! Reads through an agent: many clients share one blocking query, and cached responses replace the servers during an outage.
 
 use crate::support::agents::{agents, register, wait_status};
-use crate::support::ask;
-use crate::support::wait::{so, wait_before};
+use crate::support::send_as;
+use crate::support::wait::{ensure, wait_within};
 use crate::support::{Http, Node, Reply, konsulctl, wait_until};
 use konsul_api::time::{millis, rfc3339};
 use serde_json::{Value, json};
@@ -12,27 +12,27 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Longer than a request waits for a server.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Shorter than that.
-const AT_ONCE: Duration = Duration::from_secs(5);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 const WATCHERS: u32 = 50;
 /// More connections than a server of version 0.2.0 accepts from one host.
-const MANY: u32 = 300;
+const MANY_CONNECTIONS: u32 = 300;
 const SERVICE: &str = "/v1/health/service/web";
 /// The label of these requests in metrics.
 const SERVICE_ROUTE: &str = "/v1/health/service";
 /// Without a report of a change, the next regular response has it after this time.
-const REGULAR_RESPONSE: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(crate) fn wait_waiting(node: &Node, expected: u32) {
+pub(crate) fn wait_blocking_queries(node: &Node, expected: u32) {
     wait_until(&format!("{expected} queries wait on {}", node.name), || {
         let waiting = node.metric("konsul_blocking_queries", "")?;
-        so(waiting == f64::from(expected), format!("{waiting} wait"))
+        ensure(waiting == f64::from(expected), format!("{waiting} wait"))
     });
 }
 
 fn get(node: &Node, path: &str) -> Reply {
-    Http::with_timeout(node.http, PATIENCE).get(path).unwrap()
+    Http::with_timeout(node.http, WAIT_TIMEOUT).get(path).unwrap()
 }
 
 /// Returns the blocking query for the next change of the service.
@@ -61,8 +61,8 @@ fn clients_of_an_agent_that_watch_one_service_share_one_query_which_ends_with_th
     };
     thread::scope(|scope| {
         (0..WATCHERS).for_each(|_| drop(scope.spawn(watch)));
-        wait_waiting(agent, WATCHERS);
-        wait_waiting(server, 1);
+        wait_blocking_queries(agent, WATCHERS);
+        wait_blocking_queries(server, 1);
         register(agent, &json!({ "Name": "web", "Address": second }));
     });
     let query = next_change(agent);
@@ -70,35 +70,35 @@ fn clients_of_an_agent_that_watch_one_service_share_one_query_which_ends_with_th
     for client in &mut clients {
         write!(client, "GET {query} HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
     }
-    wait_waiting(agent, 2);
+    wait_blocking_queries(agent, 2);
     let [first, second] = clients;
     drop(first);
-    wait_waiting(agent, 1);
-    wait_waiting(server, 1);
+    wait_blocking_queries(agent, 1);
+    wait_blocking_queries(server, 1);
     drop(second);
-    wait_waiting(server, 0);
+    wait_blocking_queries(server, 0);
 }
 
 #[test]
-fn queries_that_wait_on_an_agent_take_the_place_of_no_other_request() {
+fn blocking_queries_on_an_agent_starve_no_other_request() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
-    let watchers: Vec<TcpStream> = (0..MANY)
+    let watchers: Vec<TcpStream> = (0..MANY_CONNECTIONS)
         .map(|n| {
             let mut client = TcpStream::connect(agent.http).unwrap();
             write!(client, "GET /v1/kv/job{n}?index=1000000&wait=10m HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
             client
         })
         .collect();
-    wait_waiting(server, MANY);
+    wait_blocking_queries(server, MANY_CONNECTIONS);
     assert!(agent.client().put("a", "", b"1").unwrap().is_true());
     assert_eq!(get(agent, "/v1/kv/a?raw").text(), "1");
     drop(watchers);
-    wait_waiting(server, 0);
+    wait_blocking_queries(server, 0);
 }
 
 #[test]
-fn a_stale_read_gets_the_last_answer_to_its_token_while_no_server_answers() {
+fn a_stale_read_gets_the_last_response_to_its_token_while_no_server_answers() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     let (read, stale) = ("/v1/kv/a?raw", "/v1/kv/a?raw&stale");
@@ -116,26 +116,27 @@ fn a_stale_read_gets_the_last_answer_to_its_token_while_no_server_answers() {
     let number = |name| reply.header(name).unwrap().parse::<u64>().unwrap();
     assert_eq!(number("Age"), number("X-Consul-LastContact") / 1_000);
     assert_eq!(get(agent, read).status, 500);
-    let other = Http::with_timeout(agent.http, PATIENCE).request_with("GET", stale, "X-Consul-Token: other\r\n", b"");
+    let other =
+        Http::with_timeout(agent.http, WAIT_TIMEOUT).request_with("GET", stale, "X-Consul-Token: other\r\n", b"");
     assert_eq!(other.unwrap().status, 500);
     // No server has answered for long, so the agent does not wait for one any more.
-    assert_eq!(Http::with_timeout(agent.http, AT_ONCE).get(stale).unwrap().text(), "second");
+    assert_eq!(Http::with_timeout(agent.http, SHORT_TIMEOUT).get(stale).unwrap().text(), "second");
     server.start();
     wait_until("the server answers again", || {
         let reply = get(agent, read);
-        so(reply.status == 200, reply.to_string())
+        ensure(reply.status == 200, reply.to_string())
     });
     assert_eq!(get(agent, stale).header("Age"), None, "a cached response");
 }
 
 #[test]
-fn a_kept_answer_ends_with_the_token_of_its_client() {
+fn a_cached_response_ends_with_the_token_of_its_client() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     wait_status(server, agent, "serfHealth", "passing");
-    let root = konsulctl::done(server, "acl enable --anonymous none");
+    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
     let done = |line: &str, body: &Value| -> Value {
-        let reply = ask(server, &root, line, &body.to_string());
+        let reply = send_as(server, &root, line, &body.to_string());
         assert_eq!(reply.status, 200, "{reply}");
         reply.json()
     };
@@ -144,7 +145,7 @@ fn a_kept_answer_ends_with_the_token_of_its_client() {
     done("PUT /v1/acl/policy", &json!({ "Name": "reader", "Rules": rules }));
     let read = |token: &Value| {
         let token = format!("X-Consul-Token: {}\r\n", token["SecretID"].as_str().unwrap());
-        let mut client = Http::with_timeout(agent.http, PATIENCE);
+        let mut client = Http::with_timeout(agent.http, WAIT_TIMEOUT);
         client.request_with("GET", "/v1/kv/a?raw&stale", &token, b"").unwrap().status
     };
 
@@ -152,15 +153,15 @@ fn a_kept_answer_ends_with_the_token_of_its_client() {
         [(); 3].map(|()| done("PUT /v1/acl/token", &json!({ "Policies": [{ "Name": "reader" }] })));
     assert_eq!(read(&deleted), 200);
     // The agent's request for its own rows is answered when clients lose permissions.
-    let answers = || server.metric("konsul_http_requests_total", "/v1/internal/agent/rows");
+    let responses = || server.metric("konsul_http_requests_total", "/v1/internal/agent/rows");
     // The first response may be about an earlier change, and the second one contains the deletion of the first token in any case.
     for token in [&deleted, &spare] {
-        let before = answers().unwrap();
+        let before = responses().unwrap();
         let delete = format!("DELETE /v1/acl/token/{}", token["AccessorID"].as_str().unwrap());
-        assert!(ask(server, &root, &delete, "").is_true());
+        assert!(send_as(server, &root, &delete, "").is_true());
         wait_until("the agent hears of a deletion", || {
-            let now = answers()?;
-            so(now > before, now.to_string())
+            let now = responses()?;
+            ensure(now > before, now.to_string())
         });
     }
     let end = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_secs(20);
@@ -172,7 +173,7 @@ fn a_kept_answer_ends_with_the_token_of_its_client() {
     assert_eq!([&deleted, &other].map(read), [500, 200]);
     wait_until("the other token has expired", || {
         let status = read(&expiring);
-        so(status == 500, status.to_string())
+        ensure(status == 500, status.to_string())
     });
     assert_eq!(read(&other), 200);
 }
@@ -189,11 +190,11 @@ impl StaleReader<'_> {
     }
 
     fn read_with(&self, parameters: &str) -> Reply {
-        ask(self.agent, &self.token, &format!("GET {SERVICE}?{parameters}"), "")
+        send_as(self.agent, &self.token, &format!("GET {SERVICE}?{parameters}"), "")
     }
 
     /// Waits until the agent needs none of these servers for the read.
-    fn wait_alone(&self, servers: &[&Node]) {
+    fn wait_cached(&self, servers: &[&Node]) {
         let forwarded = || -> f64 {
             let requests = |server: &&Node| server.metric("konsul_http_requests_total", SERVICE_ROUTE).unwrap_or(0.0);
             servers.iter().map(requests).sum()
@@ -201,18 +202,18 @@ impl StaleReader<'_> {
         wait_until("the agent answers from its cache", || {
             let before = forwarded();
             let are_local = (0..50).all(|_| self.read().header("Age").is_some());
-            so(are_local && forwarded() == before, "reads are forwarded")
+            ensure(are_local && forwarded() == before, "reads are forwarded")
         });
     }
 
     /// Changes the status of the service, and waits until the response has so many instances.
     fn wait_changed(&self, root: &str, change: &str, instances: usize) {
-        let reply = ask(self.agent, root, &format!("PUT /v1/agent/check/{change}/beat"), "");
+        let reply = send_as(self.agent, root, &format!("PUT /v1/agent/check/{change}/beat"), "");
         assert_eq!(reply.status, 200, "{reply}");
         let began = Instant::now();
-        wait_before(REGULAR_RESPONSE / 2, &format!("{instances} instances after {change}"), || {
+        wait_within(REFRESH_INTERVAL / 2, &format!("{instances} instances after {change}"), || {
             let reply = self.read();
-            so(reply.status == 200 && reply.json::<Vec<Value>>().len() == instances, reply.to_string())
+            ensure(reply.status == 200 && reply.json::<Vec<Value>>().len() == instances, reply.to_string())
         });
         println!("the agent has the change after {:?}", began.elapsed());
     }
@@ -222,9 +223,9 @@ impl StaleReader<'_> {
 fn an_agent_answers_repeated_stale_reads_itself_and_follows_each_change() {
     let cluster = agents(3, 1);
     let agent = &cluster.spare[0];
-    let root = konsulctl::done(&cluster.nodes[0], "acl enable --anonymous none");
+    let root = konsulctl::run_ok(&cluster.nodes[0], "acl enable --anonymous none");
     let done = |line: &str, body: &Value| -> Reply {
-        let reply = ask(agent, &root, line, &body.to_string());
+        let reply = send_as(agent, &root, line, &body.to_string());
         assert_eq!(reply.status, 200, "{reply}");
         reply
     };
@@ -236,10 +237,10 @@ fn an_agent_answers_repeated_stale_reads_itself_and_follows_each_change() {
     let reader = StaleReader { agent, token: token["SecretID"].as_str().unwrap().to_owned() };
 
     let servers: Vec<&Node> = cluster.nodes.iter().collect();
-    reader.wait_alone(&servers);
+    reader.wait_cached(&servers);
     wait_until("the answer comes from the cache", || {
         let reply = reader.read_with("cached");
-        so(
+        ensure(
             reply.header("X-Cache") == Some("HIT") && reply.header("X-Consul-KnownLeader") == Some("true"),
             reply.to_string(),
         )
@@ -254,16 +255,16 @@ fn an_agent_answers_repeated_stale_reads_itself_and_follows_each_change() {
     let waits = |server: &&Node| server.metric("konsul_blocking_queries", "").unwrap() > 0.0;
     let (used, others) = wait_until("one server reports the changes", || {
         let (used, others): (Vec<&Node>, Vec<&Node>) = servers.iter().copied().partition(waits);
-        so(used.len() == 1, format!("{} servers", used.len())).map(|()| (used[0], others))
+        ensure(used.len() == 1, format!("{} servers", used.len())).map(|()| (used[0], others))
     });
     used.kill9();
     reader.wait_changed(&root, "fail", 0);
-    reader.wait_alone(&others);
+    reader.wait_cached(&others);
     reader.wait_changed(&root, "pass", 1);
 
     done(&format!("DELETE /v1/acl/token/{}", token["AccessorID"].as_str().unwrap()), &Value::Null);
     wait_until("the deleted token is refused", || {
         let reply = reader.read();
-        so(reply.status == 403, reply.to_string())
+        ensure(reply.status == 403, reply.to_string())
     });
 }

@@ -1,9 +1,9 @@
 //! Measures the data that an agent and many services receives from the servers.
 
 use crate::support::agents::{join, register, token_of, wait_ready, wait_status};
-use crate::support::ask;
-use crate::support::entered;
-use crate::support::wait::so;
+use crate::support::joined_cluster;
+use crate::support::send_as;
+use crate::support::wait::ensure;
 use crate::support::{Node, Options, net, skip, wait_until};
 use serde_json::json;
 use std::fs;
@@ -25,10 +25,10 @@ fn received(host: &Node) -> u64 {
 
 #[test]
 fn a_host_with_many_services_receives_only_changed_rows() {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
-    let cluster = entered(Options { nodes: 1, spare: 1, net: true, ..Options::default() });
+    let cluster = joined_cluster(Options { nodes: 1, spare: 1, net: true, ..Options::default() });
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     join(agent, &token_of(server));
     for number in 0..SERVICES {
@@ -40,10 +40,10 @@ fn a_host_with_many_services_receives_only_changed_rows() {
         let check = json!({ "CheckID": id, "Name": id, "ServiceID": format!("service-{number}"), "Status": "warning" });
         let body = json!({ "Node": agent.name, "SkipNodeUpdate": true, "Check": check }).to_string();
         let known = received(agent);
-        let reply = ask(server, "", "PUT /v1/catalog/register", &body);
+        let reply = send_as(server, "", "PUT /v1/catalog/register", &body);
         assert_eq!(reply.status, 200, "{reply}");
         // Otherwise one response could contain several changes.
-        wait_until("the agent has received the change", || so(received(agent) > known, "it has received nothing"));
+        wait_until("the agent has received the change", || ensure(received(agent) > known, "it has received nothing"));
     }
     let last = format!("service:service-{}", CHANGES - 1);
     let for_changes = received(agent) - before;

@@ -3,10 +3,10 @@
 use crate::agent_copies::define;
 use crate::support::agents::use_token_file;
 use crate::support::agents::{token_of, wait_ready};
-use crate::support::cluster::Entry;
-use crate::support::entered;
-use crate::support::node::own_program;
-use crate::support::wait::so;
+use crate::support::cluster::Formation;
+use crate::support::joined_cluster;
+use crate::support::node::own_binary;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Http, Node, Options, wait_until};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -20,37 +20,37 @@ use std::time::{Duration, Instant};
 /// The number of agents, at most 250. With optimized binaries, 100 fit on two cores.
 const AGENTS: &str = "KONSUL_TEST_AGENT_PROCESSES";
 /// All agents start on one machine, which takes longer than on hosts of their own. So requests wait longer for a server.
-const RAFT: &str = "hold = \"30s\"\npropose_timeout = \"30s\"";
+const RAFT_CONFIG: &str = "hold = \"30s\"\npropose_timeout = \"30s\"";
 /// For the same reason, an agent may be silent for longer. All agents join from one address.
 const CLUSTER: &str = "critical_after = \"60s\"\njoin_rate = 0";
 /// Longer than a request waits for a server.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two requests of a client, because the agents need the processor.
-const PAUSE: Duration = Duration::from_millis(500);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// The paths that the clients read in turn.
 const READS: [&str; 3] = ["/v1/health/service/consul", "/v1/kv/color?raw", "/v1/catalog/service/consul"];
 
 /// Reads through an agent until `running` is dropped. Counts the responses, and returns the longest time that one took.
-fn read(agent: &Node, running: &Weak<()>, answers: &AtomicUsize) -> Duration {
+fn read(agent: &Node, running: &Weak<()>, responses: &AtomicUsize) -> Duration {
     let mut longest = Duration::ZERO;
     for path in READS.iter().cycle().take_while(|_| running.strong_count() > 0) {
         let began = Instant::now();
         // Each request opens a connection, because the agent may not refuse any.
-        let reply = Http::with_timeout(agent.http, PATIENCE).get(path);
+        let reply = Http::with_timeout(agent.http, WAIT_TIMEOUT).get(path);
         let reply = reply.unwrap_or_else(|error| panic!("{} {path}: {error}", agent.name));
         assert_eq!(reply.status, 200, "{} {path}: {reply}", agent.name);
         longest = longest.max(began.elapsed());
-        answers.fetch_add(1, Ordering::Relaxed);
-        thread::sleep(PAUSE);
+        responses.fetch_add(1, Ordering::Relaxed);
+        thread::sleep(REQUEST_INTERVAL);
     }
     longest
 }
 
-fn wait_answers(answers: &AtomicUsize, more: usize) {
-    let before = answers.load(Ordering::Relaxed);
+fn wait_responses(responses: &AtomicUsize, more: usize) {
+    let before = responses.load(Ordering::Relaxed);
     wait_until(&format!("{more} more requests are answered"), || {
-        let now = answers.load(Ordering::Relaxed) - before;
-        so(now >= more, format!("{now} were"))
+        let now = responses.load(Ordering::Relaxed) - before;
+        ensure(now >= more, format!("{now} were"))
     });
 }
 
@@ -60,7 +60,7 @@ fn upgrade(agent: &Node, program: &Path) {
     agent.terminate();
     agent.start();
     wait_ready(agent);
-    let mut client = Http::with_timeout(agent.http, PATIENCE);
+    let mut client = Http::with_timeout(agent.http, WAIT_TIMEOUT);
     let reply = client.request("PUT", "/v1/agent/service/register", br#"{"Name":"new"}"#).unwrap();
     assert_eq!(reply.status, 200, "{}: {reply}", agent.name);
 }
@@ -69,19 +69,20 @@ fn upgrade(agent: &Node, program: &Path) {
 /// the index of their last change, so they are only equal later if nothing has changed in the meantime.
 fn wait_instances(server: &Node, service: &str, count: usize) -> BTreeMap<String, Value> {
     wait_until(&format!("{count} instances of {service} are passing"), || {
-        thread::sleep(PAUSE);
+        thread::sleep(REQUEST_INTERVAL);
         let reply = server.get(&format!("/v1/health/service/{service}?passing")).map_err(|error| error.to_string())?;
-        so(reply.status == 200, reply.to_string())?;
+        ensure(reply.status == 200, reply.to_string())?;
         let rows: Vec<Value> = reply.json();
-        so(rows.len() == count, format!("{} are", rows.len()))?;
+        ensure(rows.len() == count, format!("{} are", rows.len()))?;
         Ok(rows.iter().map(|row| (row["Node"]["Node"].to_string(), json!([row["Service"], row["Checks"]]))).collect())
     })
 }
 
 /// Starts three servers, and agents whose sockets this process holds. Each agent has the service `web`.
 fn start(agents: usize) -> Cluster {
-    let entry = Entry::Own(CLUSTER.to_owned());
-    let cluster = entered(Options { nodes: 3, spare: agents, raft: RAFT, entry, ..Options::default() });
+    let formation = Formation::Custom(CLUSTER.to_owned());
+    let cluster =
+        joined_cluster(Options { nodes: 3, spare: agents, raft: RAFT_CONFIG, formation, ..Options::default() });
     let (token, file) = (token_of(&cluster.nodes[0]), cluster.dir.join("token"));
     for agent in &cluster.spare {
         use_token_file(agent, &token, &file);
@@ -108,18 +109,18 @@ fn an_upgrade_of_all_agents_at_once_refuses_no_connection_and_changes_no_service
     assert!(server.client().put("color", "", b"blue").unwrap().is_true());
     let before = wait_instances(server, "web", agents);
     let program = &cluster.dir.join("konsuld");
-    fs::copy(own_program(), program).unwrap();
+    fs::copy(own_binary(), program).unwrap();
 
-    let answers = &AtomicUsize::new(0);
+    let responses = &AtomicUsize::new(0);
     let longest = thread::scope(|scope| {
         // The clients end when this value is dropped, also if the test fails.
         let running = Arc::new(());
         let clients = cluster.spare.iter().map(|agent| {
             let running = Arc::downgrade(&running);
-            scope.spawn(move || read(agent, &running, answers))
+            scope.spawn(move || read(agent, &running, responses))
         });
         let clients: Vec<_> = clients.collect();
-        wait_answers(answers, agents * READS.len());
+        wait_responses(responses, agents * READS.len());
         let began = Instant::now();
         thread::scope(|upgrades| {
             for agent in &cluster.spare {
@@ -127,12 +128,12 @@ fn an_upgrade_of_all_agents_at_once_refuses_no_connection_and_changes_no_service
             }
         });
         println!("{agents} agents were upgraded in {:.1} s", began.elapsed().as_secs_f64());
-        wait_answers(answers, agents * READS.len());
+        wait_responses(responses, agents * READS.len());
         drop(running);
         clients.into_iter().map(|client| client.join().unwrap()).max().unwrap()
     });
-    let answers = answers.load(Ordering::Relaxed);
-    println!("{answers} reads were answered, the slowest after {:.1} s", longest.as_secs_f64());
+    let responses = responses.load(Ordering::Relaxed);
+    println!("{responses} reads were answered, the slowest after {:.1} s", longest.as_secs_f64());
 
     // By then, each agent may write to the catalog again, and would also write what differs from the files of its host.
     wait_instances(server, "new", agents);

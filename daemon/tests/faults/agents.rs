@@ -2,11 +2,11 @@
 
 use crate::first_release;
 use crate::support::agents::{
-    REMOVED, WEB, agents, register, servers, token_of, use_token_file, wait_addresses, wait_ready, wait_status,
+    EXIT_REMOVED, WEB, agents, register, servers, token_of, use_token_file, wait_addresses, wait_ready, wait_status,
 };
-use crate::support::ask;
 use crate::support::members::{call, wait_audited};
-use crate::support::wait::so;
+use crate::support::send_as;
+use crate::support::wait::ensure;
 use crate::support::{Reply, konsulctl, wait_until};
 use konsuld::cluster::agent_entry::AgentIdentity;
 use konsuld::cluster::datacenter::ReportedDatacenter;
@@ -24,12 +24,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 #[track_caller]
-fn done(reply: &Reply) {
+fn expect_ok(reply: &Reply) {
     assert_eq!(reply.status, 200, "{reply}");
 }
 
 #[test]
-fn a_client_of_an_agent_gets_every_answer_while_a_server_is_killed() {
+fn a_client_of_an_agent_gets_every_response_while_a_server_is_killed() {
     let cluster = agents(3, 1);
     let agent = &cluster.spare[0];
     let mut client = agent.client();
@@ -91,13 +91,13 @@ fn a_removed_agent_stops_and_its_key_is_refused_from_then_on() {
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     let (identity, copy) = (agent.data_dir.join("agent.json"), cluster.dir.join("copy.json"));
     fs::copy(&identity, &copy).unwrap();
-    konsulctl::done(server, &format!("cluster remove {}", agent.name));
-    assert_eq!(agent.ended().code(), REMOVED);
+    konsulctl::run_ok(server, &format!("cluster remove {}", agent.name));
+    assert_eq!(agent.wait_exit().code(), EXIT_REMOVED);
     // A copy of its disk does not come back. The host waits for a token, and joins again under a new key.
     fs::copy(&copy, &identity).unwrap();
     agent.start();
-    agent.wait_waiting();
-    done(&ask(agent, "", "POST /v1/cluster/join", &json!({ "token": token_of(server) }).to_string()));
+    agent.wait_joinable();
+    expect_ok(&send_as(agent, "", "POST /v1/cluster/join", &json!({ "token": token_of(server) }).to_string()));
     wait_ready(agent);
 }
 
@@ -105,7 +105,7 @@ fn a_removed_agent_stops_and_its_key_is_refused_from_then_on() {
 fn a_host_that_was_removed_in_its_absence_joins_again_with_the_token_in_its_file() {
     let cluster = servers(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
-    let token = konsulctl::done(server, "cluster generate-token --role agent --autoscale");
+    let token = konsulctl::run_ok(server, "cluster generate-token --role agent --autoscale");
     use_token_file(agent, &token, &cluster.dir.join("token"));
     agent.start();
     wait_ready(agent);
@@ -117,7 +117,7 @@ fn a_host_that_was_removed_in_its_absence_joins_again_with_the_token_in_its_file
             agent.pause()
         }
         wait_status(server, agent, "serfHealth", "critical");
-        konsulctl::done(server, &format!("cluster remove {}", agent.name));
+        konsulctl::run_ok(server, &format!("cluster remove {}", agent.name));
         if is_off {
             agent.start()
         } else {
@@ -134,14 +134,14 @@ fn a_host_whose_token_is_refused_reports_it_and_joins_with_another_one() {
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     let refused = token_of(server);
     let id = Token::parse(&refused).unwrap().id().to_string();
-    konsulctl::done(server, &format!("cluster revoke-token {id}"));
+    konsulctl::run_ok(server, &format!("cluster revoke-token {id}"));
     use_token_file(agent, &refused, &cluster.dir.join("token"));
     agent.start();
     wait_until("the host says what it needs", || {
         let waiting = agent.status()?.node.waiting.unwrap_or_default();
-        so(waiting.contains("revoked") && waiting.contains("cluster join -"), waiting)
+        ensure(waiting.contains("revoked") && waiting.contains("cluster join -"), waiting)
     });
-    konsulctl::done(agent, &format!("cluster join {}", token_of(server)));
+    konsulctl::run_ok(agent, &format!("cluster join {}", token_of(server)));
     wait_ready(agent);
 }
 
@@ -158,10 +158,10 @@ fn a_host_whose_servers_have_all_moved_finds_them_by_a_new_token_or_discovery_an
     let identity = agent.data_dir.join("agent.json");
     let old = fs::read(&identity).unwrap();
     agent.start();
-    wait_until("it says that no server answers", || so(agent.ready()?.0 != 200, "it is ready"));
-    konsulctl::done(agent, &format!("cluster join {}", token_of(server)));
+    wait_until("it says that no server answers", || ensure(agent.ready()?.0 != 200, "it is ready"));
+    konsulctl::run_ok(agent, &format!("cluster join {}", token_of(server)));
     wait_ready(agent);
-    let why = konsulctl::failed(agent, &format!("cluster join {}", token_of(server)));
+    let why = konsulctl::run_failing(agent, &format!("cluster join {}", token_of(server)));
     assert!(why.contains("already uses a cluster"), "{why}");
 
     agent.terminate();
@@ -180,26 +180,26 @@ fn an_agent_becomes_a_server_although_its_file_has_the_first_token() {
     use_token_file(agent, &token_of(server), &cluster.dir.join("token"));
     agent.start();
     wait_ready(agent);
-    konsulctl::done(agent, &format!("cluster join {}", konsulctl::done(server, "cluster generate-token")));
+    konsulctl::run_ok(agent, &format!("cluster join {}", konsulctl::run_ok(server, "cluster generate-token")));
     cluster.wait_healthy_of(&[server, agent]);
 }
 
 #[test]
-fn a_client_of_an_agent_has_the_rights_of_its_token_and_no_others() {
+fn a_client_of_an_agent_has_the_permissions_of_its_token_and_no_others() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     // Every client of a server may administer this cluster, but no client of an agent.
     for (host, expected) in [(server, 200), (agent, 403)] {
-        let reply = ask(host, "", "POST /v1/cluster/join-token", "{}");
+        let reply = send_as(host, "", "POST /v1/cluster/join-token", "{}");
         assert_eq!(reply.status, expected, "{}: {reply}", host.name);
     }
-    let refused = ask(agent, "", "POST /v1/cluster/join-token", "{}");
+    let refused = send_as(agent, "", "POST /v1/cluster/join-token", "{}");
     assert!(refused.text().contains(&format!("run it on a server, for example {}", server.name)), "{refused}");
-    let root = konsulctl::done(server, "acl enable --anonymous none");
+    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
     let rules = r#"key_prefix "app/" { policy = "write" } service "web" { policy = "write" }"#;
-    done(&ask(server, &root, "PUT /v1/acl/policy", &json!({ "Name": "app", "Rules": rules }).to_string()));
-    let made = ask(server, &root, "PUT /v1/acl/token", r#"{"Policies":[{"Name":"app"}]}"#);
-    done(&made);
+    expect_ok(&send_as(server, &root, "PUT /v1/acl/policy", &json!({ "Name": "app", "Rules": rules }).to_string()));
+    let made = send_as(server, &root, "PUT /v1/acl/token", r#"{"Policies":[{"Name":"app"}]}"#);
+    expect_ok(&made);
     let made: Value = made.json();
     let token = made["SecretID"].as_str().unwrap();
     for (line, body, expected) in [
@@ -209,12 +209,12 @@ fn a_client_of_an_agent_has_the_rights_of_its_token_and_no_others() {
         ("PUT /v1/agent/service/register", r#"{"Name":"web"}"#, 200),
         ("PUT /v1/agent/service/register", r#"{"Name":"db"}"#, 403),
     ] {
-        let [with, without] = [token, ""].map(|token| ask(agent, token, line, body));
+        let [with, without] = [token, ""].map(|token| send_as(agent, token, line, body));
         assert_eq!((with.status, without.status), (expected, 403), "{line} {body}: {with}, without a token {without}");
     }
-    done(&ask(agent, &root, "PUT /v1/agent/service/register", r#"{"Name":"db"}"#));
+    expect_ok(&send_as(agent, &root, "PUT /v1/agent/service/register", r#"{"Name":"db"}"#));
     for (token, expected) in [(root.as_str(), vec!["db", "web"]), (token, vec!["web"]), ("", vec![])] {
-        let shown: BTreeMap<String, Value> = ask(agent, token, "GET /v1/agent/services", "").json();
+        let shown: BTreeMap<String, Value> = send_as(agent, token, "GET /v1/agent/services", "").json();
         assert_eq!(shown.keys().collect::<Vec<_>>(), expected);
     }
 }
@@ -264,10 +264,10 @@ fn a_token_for_agents_admits_no_member() {
     let address = format!("{}:8300", server.http.ip());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     wait_until("the leader answers", || {
-        let answer = runtime.block_on(enrol::request_join(&token, &address, &applicant));
-        let is_certified = matches!(&answer, Ok(JoinOutcome::Admitted(given)) if !given.material.chain.is_empty());
+        let response = runtime.block_on(enrol::request_join(&token, &address, &applicant));
+        let is_certified = matches!(&response, Ok(JoinOutcome::Admitted(given)) if !given.material.chain.is_empty());
         assert!(!is_certified, "it has the certificate of a member");
-        so(!matches!(answer, Ok(JoinOutcome::NotLeader { .. })), "it does not lead")
+        ensure(!matches!(response, Ok(JoinOutcome::NotLeader { .. })), "it does not lead")
     });
     assert_eq!(status()["members"].as_array().unwrap().len(), 1);
 }
@@ -277,11 +277,11 @@ fn a_token_without_an_address_is_refused_at_once() {
     let cluster = servers(1, 1);
     let [server, host] = [&cluster.nodes[0], &cluster.spare[0]];
     host.start();
-    for token in [token_of(server), konsulctl::done(server, "cluster generate-token")] {
+    for token in [token_of(server), konsulctl::run_ok(server, "cluster generate-token")] {
         let (without_address, _) = token.split_once('@').unwrap();
-        host.wait_waiting();
+        host.wait_joinable();
         // The command would otherwise wait for longer than the test may run.
-        let why = konsulctl::failed(host, &format!("cluster join {without_address} --timeout 24h"));
+        let why = konsulctl::run_failing(host, &format!("cluster join {without_address} --timeout 24h"));
         assert!(why.contains("no contact point is known"), "{why}");
     }
 }
@@ -292,8 +292,8 @@ fn a_cluster_has_no_token_for_agents_before_its_upgrade_is_finalized() {
     let server = &cluster.nodes[0];
     server.start();
     cluster.wait_healthy();
-    let why = konsulctl::failed(server, "cluster generate-token --role agent");
+    let why = konsulctl::run_failing(server, "cluster generate-token --role agent");
     assert!(why.contains("upgrade finalize"), "{why}");
-    konsulctl::done(server, "upgrade finalize");
+    konsulctl::run_ok(server, "upgrade finalize");
     assert!(token_of(server).starts_with("konsul-agent-v1."));
 }

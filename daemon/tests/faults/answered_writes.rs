@@ -1,6 +1,6 @@
 //! Writes of keys are answered before the state is committed. The audit sees them nevertheless.
 
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Writers, wait_until};
 use konsul_api::audit::AuditRow;
 use serde_json::{Value, json};
@@ -26,6 +26,6 @@ fn the_audit_has_each_deletion_of_keys_that_were_just_written() {
         let rows: Vec<AuditRow> = node.get("/v1/cluster/audit").map_err(|error| error.to_string())?.json();
         let gone = rows.iter().filter_map(|row| row.what.rsplit_once("about ")?.1.parse::<u64>().ok());
         let counted = gone.filter(|gone| *gone >= 100);
-        so(counted.count() == ROUNDS, format!("{rows:?}"))
+        ensure(counted.count() == ROUNDS, format!("{rows:?}"))
     });
 }

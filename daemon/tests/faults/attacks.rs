@@ -1,11 +1,11 @@
 //! An attacker on the network of a real cluster, who has everything except a valid token. The cluster refuses and records every attempt,
 //! and clients do not notice it.
 
-use crate::forged::{guessed, made_up};
+use crate::forged::{unknown_token, with_wrong_secret};
 use crate::old_tls::tls_1_1_hello;
-use crate::support::cluster::Entry;
+use crate::support::cluster::Formation;
 use crate::support::konsulctl;
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, Outcome, Writers, check_writes, net, skip, wait_until};
 use bytes::Bytes;
 use konsul_api::audit::AuditRow;
@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
-const LONG: Duration = Duration::from_secs(10);
+const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum number of guesses, made as fast as possible.
 const GUESSES: u64 = 1000;
 const GUESSERS: usize = 8;
@@ -63,7 +63,7 @@ impl Attacker {
         }
     }
 
-    fn joins(&self, token: &Token) -> RefusalCode {
+    fn try_join(&self, token: &Token) -> RefusalCode {
         // On a busy machine the leader may lose its lease for a moment.
         wait_until("a leader answers", || {
             match self.runtime.block_on(request_join(token, &self.rpc, &self.applicant())) {
@@ -89,17 +89,17 @@ impl Attacker {
         };
         let request = Envelope { body: &body.encode(), proof: None }.encode();
         let trust = JoinTrust::Pinned(pin);
-        self.runtime.block_on(enrol(&self.rpc, &trust, move |_| request, LONG)).unwrap();
+        self.runtime.block_on(enrol(&self.rpc, &trust, move |_| request, LONG_TIMEOUT)).unwrap();
     }
 
     /// Connects as a member with this certificate. The call must fail.
-    fn calls(&self, transport: Transport, node_id: u64, name: &str) {
+    fn call_as_member(&self, transport: Transport, node_id: u64, name: &str) {
         let local = LocalIdentity { cluster_id: Some(self.cluster_id), node_id, name: name.to_owned(), epoch: 0 };
         let info = NodeInfo { name: self.name.clone(), rpc: self.rpc.clone(), http: String::new() };
         // The call is never sent, because one of the two sides refuses the connection.
         let called = self.runtime.block_on(async {
             let pool = Pool::new(transport, local, PeerMetrics::default(), &Handle::current());
-            let called = pool.call(self.id, &info, Bytes::from_static(b"let me in"), LONG).await;
+            let called = pool.call(self.id, &info, Bytes::from_static(b"let me in"), LONG_TIMEOUT).await;
             pool.close().await;
             called
         });
@@ -107,9 +107,9 @@ impl Attacker {
     }
 
     /// Sends raw bytes, and waits until the other side closes the connection.
-    fn says(&self, bytes: &[u8]) {
+    fn send_raw(&self, bytes: &[u8]) {
         let mut stream = TcpStream::connect(&self.rpc).unwrap();
-        stream.set_read_timeout(Some(LONG)).unwrap();
+        stream.set_read_timeout(Some(LONG_TIMEOUT)).unwrap();
         stream.write_all(bytes).unwrap();
         let mut heard = Vec::new();
         // The way in which the connection ends does not matter, only the bytes received before.
@@ -119,7 +119,7 @@ impl Attacker {
 
     /// Returns a certificate for a member's id and name, signed by the attacker's own CA. `roots` are the CAs that the
     /// attacker claims to trust.
-    fn forged(&self, roots: Vec<rustls::pki_types::CertificateDer<'static>>) -> Transport {
+    fn forged_transport(&self, roots: Vec<rustls::pki_types::CertificateDer<'static>>) -> Transport {
         let now_ms = Clock::start().wall().as_millis();
         let ca = Ca::create(self.cluster_id, now_ms).unwrap();
         let (key, csr) = new_csr().unwrap();
@@ -128,21 +128,21 @@ impl Attacker {
             name: "n2".to_owned(),
             hosts: Vec::new(),
         };
-        let certificate = ca.issue(&csr, &subject, IssuePeriod { now_ms, lifetime: LONG * 100 }).unwrap();
+        let certificate = ca.issue(&csr, &subject, IssuePeriod { now_ms, lifetime: LONG_TIMEOUT * 100 }).unwrap();
         let material = Material { chain: vec![certificate], key: key.into(), roots, cross_signed: Vec::new() };
         Transport::Tls(Tls::of(&material, TlsVersion::V1_3).unwrap())
     }
 
     /// Tries tokens with wrong secrets as fast as possible, until there were enough guesses and the other threads are done. Returns the
     /// number of guesses.
-    fn guesses(&self, real: &Token, others_are_done: &AtomicBool) -> u64 {
+    fn guess_tokens(&self, real: &Token, others_are_done: &AtomicBool) -> u64 {
         let tried = AtomicU64::new(0);
         let is_over = || others_are_done.load(Ordering::Relaxed) && tried.load(Ordering::Relaxed) >= GUESSES;
         std::thread::scope(|scope| {
             for _ in 0..GUESSERS {
                 scope.spawn(|| {
                     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-                    let (me, guess) = (self.applicant(), guessed(real));
+                    let (me, guess) = (self.applicant(), with_wrong_secret(real));
                     while !is_over() {
                         if let Ok(JoinOutcome::Admitted(_)) = runtime.block_on(request_join(&guess, &self.rpc, &me)) {
                             panic!("let in by a guess");
@@ -157,34 +157,34 @@ impl Attacker {
 }
 
 /// Sets the flag when this value is dropped.
-struct Raised<'f>(&'f AtomicBool);
+struct SetOnDrop<'f>(&'f AtomicBool);
 
-impl Drop for Raised<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-fn rows(node: &Node) -> Vec<AuditRow> {
-    serde_json::from_str(&konsulctl::done(node, "audit --limit 10000 --json")).unwrap()
+fn audit_rows(node: &Node) -> Vec<AuditRow> {
+    serde_json::from_str(&konsulctl::run_ok(node, "audit --limit 10000 --json")).unwrap()
 }
 
 /// Waits until the audit has a row of this event with the attacker's address and this outcome.
 fn wait_audited(node: &Node, event: &str, outcome: &str) {
     wait_until(&format!("the audit contains {event}: {outcome}"), || {
-        let rows = rows(node);
-        let told = rows.iter().any(|row| {
+        let rows = audit_rows(node);
+        let reported = rows.iter().any(|row| {
             row.event == event
                 && row.from == "10.77.0.254"
                 && row.outcome.starts_with("refused: ")
                 && row.outcome.contains(outcome)
         });
-        so(told, format!("{rows:#?}"))
+        ensure(reported, format!("{rows:#?}"))
     });
 }
 
 fn token(node: &Node) -> Token {
-    Token::parse(&konsulctl::done(node, "cluster generate-token")).unwrap()
+    Token::parse(&konsulctl::run_ok(node, "cluster generate-token")).unwrap()
 }
 
 /// Tries to join with no token, an unknown one, a wrong secret, a revoked token, and a token of another cluster.
@@ -192,14 +192,14 @@ fn tries_tokens(evil: &Attacker, leader: &Node, good: &Token) {
     let Purpose::Join { pin } = good.purpose() else { panic!("a join token") };
     evil.joins_without_token(pin);
     wait_audited(leader, "join", "unknown");
-    assert_eq!(evil.joins(&made_up(Purpose::Join { pin })), RefusalCode::Token);
-    assert_eq!(evil.joins(&guessed(good)), RefusalCode::Token);
+    assert_eq!(evil.try_join(&unknown_token(Purpose::Join { pin })), RefusalCode::Token);
+    assert_eq!(evil.try_join(&with_wrong_secret(good)), RefusalCode::Token);
     wait_audited(leader, "join", "bad_proof");
     let revoked = token(leader);
-    konsulctl::done(leader, &format!("cluster revoke-token {}", revoked.id()));
-    assert_eq!(evil.joins(&revoked), RefusalCode::Spent);
+    konsulctl::run_ok(leader, &format!("cluster revoke-token {}", revoked.id()));
+    assert_eq!(evil.try_join(&revoked), RefusalCode::Spent);
     wait_audited(leader, "join", "revoked");
-    let of_another_cluster = made_up(Purpose::Join { pin: [9; 32] });
+    let of_another_cluster = unknown_token(Purpose::Join { pin: [9; 32] });
     assert!(evil.runtime.block_on(request_join(&of_another_cluster, &evil.rpc, &evil.applicant())).is_err());
     wait_audited(leader, "peer.refused", "alert");
 }
@@ -207,37 +207,37 @@ fn tries_tokens(evil: &Attacker, leader: &Node, good: &Token) {
 /// Tries a certificate from another CA of the same name, and a stolen one of another node.
 fn tries_certificates(evil: &Attacker, leader: &Node, cluster: &Cluster) {
     let real = IdentityFiles::in_data_dir(&cluster.nodes[1].data_dir).load().unwrap().unwrap();
-    evil.calls(evil.forged(real.roots.clone()), 2, "n2");
+    evil.call_as_member(evil.forged_transport(real.roots.clone()), 2, "n2");
     wait_audited(leader, "peer.refused", "certificate");
     let (stolen, victim) =
         (cluster.nodes[cluster.followers()[0]].data_dir.clone(), &cluster.nodes[cluster.followers()[1]]);
     let stolen = IdentityFiles::in_data_dir(&stolen).load().unwrap().unwrap();
     let other = victim.status().unwrap().node.id;
-    evil.calls(Transport::Tls(Tls::of(&stolen, TlsVersion::V1_3).unwrap()), other, &victim.name);
+    evil.call_as_member(Transport::Tls(Tls::of(&stolen, TlsVersion::V1_3).unwrap()), other, &victim.name);
     wait_audited(leader, "peer.refused", "handshake");
 }
 
 /// Sends bytes that are not TLS, and an outdated version of TLS.
-fn tries_other_words(evil: &Attacker, leader: &Node) {
-    evil.calls(Transport::Plain, 2, "n2");
-    evil.says(b"GET / HTTP/1.1\r\n\r\n");
+fn tries_other_protocols(evil: &Attacker, leader: &Node) {
+    evil.call_as_member(Transport::Plain, 2, "n2");
+    evil.send_raw(b"GET / HTTP/1.1\r\n\r\n");
     wait_audited(leader, "peer.refused", "corrupt message");
-    evil.says(&tls_1_1_hello());
+    evil.send_raw(&tls_1_1_hello());
     wait_audited(leader, "peer.refused", "incompatible");
 }
 
 #[test]
 fn without_a_valid_token_or_certificate_a_client_is_refused_and_audited_and_harms_no_other() {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
-    let own = Entry::Own("form = \"init\"".to_owned());
-    let cluster = Cluster::prepare(Options { nodes: 3, spare: 1, net: true, entry: own, ..Options::default() });
+    let own = Formation::Custom("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes: 3, spare: 1, net: true, formation: own, ..Options::default() });
     for node in &cluster.nodes {
         node.start();
-        node.wait_waiting();
+        node.wait_joinable();
     }
-    konsulctl::enter(&cluster.nodes);
+    konsulctl::form_and_join(&cluster.nodes);
     let before = cluster.wait_healthy();
     let leader = &cluster.nodes[cluster.leader()];
     let storm = Writers::start(&cluster.addresses(), 3, "w");
@@ -246,23 +246,23 @@ fn without_a_valid_token_or_certificate_a_client_is_refused_and_audited_and_harm
     let good = token(leader);
     tries_tokens(&evil, leader, &good);
     tries_certificates(&evil, leader, &cluster);
-    tries_other_words(&evil, leader);
+    tries_other_protocols(&evil, leader);
 
     // The attacker guesses as fast as possible, while a node with a valid token joins from another address.
     let fourth = &cluster.spare[0];
     fourth.start();
-    fourth.wait_waiting();
+    fourth.wait_joinable();
     let is_joined = AtomicBool::new(false);
     let tried = std::thread::scope(|scope| {
-        let guessing = scope.spawn(|| evil.guesses(&good, &is_joined));
+        let guessing = scope.spawn(|| evil.guess_tokens(&good, &is_joined));
         // The flag is also set if one of these calls fails, so that the guesses end.
-        let joined = Raised(&is_joined);
+        let joined = SetOnDrop(&is_joined);
         wait_audited(leader, "join", "too_many");
-        konsulctl::done(fourth, &format!("cluster join {}", good.render()));
+        konsulctl::run_ok(fourth, &format!("cluster join {}", good.render()));
         drop(joined);
         guessing.join().unwrap()
     });
-    let rows = rows(leader);
+    let rows = audit_rows(leader);
     assert!(rows.len() < 100, "{} rows for {tried} guesses", rows.len());
 
     let all: Vec<&Node> = cluster.nodes.iter().chain(&cluster.spare).collect();

@@ -2,7 +2,7 @@
 //! when they are stable, and a member that only restarts keeps its vote.
 
 use crate::support::members::{wait_audited, wait_members};
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, Writers, check_writes, wait_until};
 use konsul_api::operator::{AutopilotConfiguration, AutopilotHealth, AutopilotState, RaftConfiguration};
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ const CONFIGURATION: &str = "/v1/operator/autopilot/configuration";
 /// Starts a cluster with long timeouts. Each leader starts to measure again how long members were silent or stable, so a busy machine must
 /// not cause
 /// a change of leader.
-fn steady(nodes: usize, spare: usize) -> Cluster {
+fn stable_cluster(nodes: usize, spare: usize) -> Cluster {
     Cluster::with(Options { nodes, spare, ..Options::default() })
 }
 
@@ -24,13 +24,13 @@ fn configure(node: &Node, json: &str) {
 
 fn state(node: &Node) -> Result<AutopilotState, String> {
     let reply = node.client().get("/v1/operator/autopilot/state").map_err(|e| e.to_string())?;
-    so(reply.status == 200, reply.to_string())?;
+    ensure(reply.status == 200, reply.to_string())?;
     Ok(reply.json())
 }
 
 fn health(node: &Node) -> Result<(u16, AutopilotHealth), String> {
     let reply = node.client().get("/v1/operator/autopilot/health").map_err(|e| e.to_string())?;
-    so(reply.status == 200 || reply.status == 429, reply.to_string())?;
+    ensure(reply.status == 200 || reply.status == 429, reply.to_string())?;
     Ok((reply.status, reply.json()))
 }
 
@@ -46,14 +46,14 @@ fn watch_voters(node: &Node, last: usize) -> BTreeSet<usize> {
     wait_until(&format!("{last} voters are left"), || {
         let now = node.status()?.members.iter().filter(|member| member.voter).count();
         seen.insert(now);
-        so(now == last, format!("{now} voters"))
+        ensure(now == last, format!("{now} voters"))
     });
     seen
 }
 
 #[test]
 fn two_of_five_that_were_off_lose_their_votes_and_are_the_same_voters_when_they_return() {
-    let cluster = steady(5, 0);
+    let cluster = stable_cluster(5, 0);
     let leader = &cluster.nodes[cluster.leader()];
     let after = Duration::from_secs(6);
     configure(leader, r#"{"DeadServerThreshold":"6s"}"#);
@@ -82,7 +82,10 @@ fn two_of_five_that_were_off_lose_their_votes_and_are_the_same_voters_when_they_
     storm.wait_progress(20);
     wait_until("autopilot says why it keeps its vote", || {
         let notes = state(leader)?.notes;
-        so(notes.iter().any(|note| note.contains(&third.name) && note.contains("stays a voter")), format!("{notes:?}"))
+        ensure(
+            notes.iter().any(|note| note.contains(&third.name) && note.contains("stays a voter")),
+            format!("{notes:?}"),
+        )
     });
     for node in dead.iter().chain([&third]) {
         node.start();
@@ -104,7 +107,7 @@ fn three_voters_stay_three_unless_two_are_configured_to_be_enough() {
     dead.kill9();
     wait_until("it is dead for long enough to be removed", || {
         let notes = state(leader)?.notes;
-        so(notes.iter().any(|note| note.contains("2 voters are fewer than 3")), format!("{notes:?}"))
+        ensure(notes.iter().any(|note| note.contains("2 voters are fewer than 3")), format!("{notes:?}"))
     });
     let (code, unwell) = health(leader).unwrap();
     assert_eq!((code, unwell.healthy, unwell.failure_tolerance), (429, false, 0));
@@ -122,7 +125,7 @@ fn three_voters_stay_three_unless_two_are_configured_to_be_enough() {
 
 #[test]
 fn a_voter_that_restarts_stays_the_voter_it_was() {
-    let cluster = steady(5, 0);
+    let cluster = stable_cluster(5, 0);
     let leader = &cluster.nodes[cluster.leader()];
     configure(leader, r#"{"DeadServerThreshold":"10s","ServerStabilizationTime":"10s"}"#);
     let before = raft(leader);
@@ -130,7 +133,7 @@ fn a_voter_that_restarts_stays_the_voter_it_was() {
         cluster.nodes[at].kill9();
         wait_until("the leader misses it", || {
             let (code, _) = health(leader)?;
-            so(code == 429, "healthy")
+            ensure(code == 429, "healthy")
         });
         cluster.nodes[at].start();
         cluster.wait_healthy();
@@ -141,8 +144,8 @@ fn a_voter_that_restarts_stays_the_voter_it_was() {
 }
 
 #[test]
-fn a_newcomer_to_a_complete_cluster_votes_when_it_is_stable() {
-    let cluster = steady(3, 1);
+fn a_new_member_of_a_formed_cluster_is_promoted_when_it_is_stable() {
+    let cluster = stable_cluster(3, 1);
     let leader = &cluster.nodes[cluster.leader()];
     configure(leader, r#"{"ServerStabilizationTime":"3s"}"#);
     let storm = Writers::start(&[leader.http], 2, "w");
@@ -152,12 +155,15 @@ fn a_newcomer_to_a_complete_cluster_votes_when_it_is_stable() {
     let joined = wait_until("it is a learner", || {
         let status = leader.status()?;
         let member = status.members.iter().find(|member| member.name == fourth.name).ok_or("it is no member")?;
-        so(!member.voter, format!("{member:?}"))?;
+        ensure(!member.voter, format!("{member:?}"))?;
         Ok(Instant::now())
     });
     wait_until("autopilot says what it waits for", || {
         let notes = state(leader)?.notes;
-        so(notes.iter().any(|note| note.contains(&fourth.name) && note.contains("of 3000 ms")), format!("{notes:?}"))
+        ensure(
+            notes.iter().any(|note| note.contains(&fourth.name) && note.contains("of 3000 ms")),
+            format!("{notes:?}"),
+        )
     });
     wait_members(&[leader, fourth], 4, 0);
     let waited = joined.elapsed();
@@ -168,8 +174,8 @@ fn a_newcomer_to_a_complete_cluster_votes_when_it_is_stable() {
 }
 
 #[test]
-fn the_configuration_is_the_clusters_and_survives_leaders_and_restarts() {
-    let cluster = steady(3, 0);
+fn the_autopilot_configuration_survives_leader_changes_and_restarts() {
+    let cluster = stable_cluster(3, 0);
     let read = |node: &Node| -> AutopilotConfiguration { node.client().get(CONFIGURATION).unwrap().json() };
     let follower = &cluster.nodes[cluster.followers()[0]];
     assert_eq!(read(follower), AutopilotConfiguration::default());

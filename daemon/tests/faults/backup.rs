@@ -3,7 +3,7 @@
 use crate::support::archives::{archive, assert_registered, ctl, export, put, register, restore, verify};
 use crate::support::ctl::konsulctl;
 use crate::support::members::wait_audited;
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Http, Node, wait_until};
 use konsul_api::archive::{OfflineRestoreResponse, VerifyResponse};
 use konsul_api::epoch::recoveries;
@@ -16,7 +16,7 @@ use std::thread;
 const WATCHERS: usize = 100;
 
 #[test]
-fn an_archive_taken_on_a_follower_under_load_is_of_one_moment() {
+fn an_archive_taken_on_a_follower_under_load_is_consistent() {
     let cluster = Cluster::start(3);
     let follower = &cluster.nodes[cluster.followers()[0]];
     let stop = AtomicBool::new(false);
@@ -40,7 +40,10 @@ fn an_archive_taken_on_a_follower_under_load_is_of_one_moment() {
             });
         }
         wait_until("every writer has written", || {
-            so(follower.get("/v1/kv/pair/?keys&stale").is_ok_and(|r| r.text().matches("pair/").count() == 8), "not yet")
+            ensure(
+                follower.get("/v1/kv/pair/?keys&stale").is_ok_and(|r| r.text().matches("pair/").count() == 8),
+                "not yet",
+            )
         });
         let archives: Vec<_> = (0..5).map(|_| archive(follower, "?stale")).collect();
         stop.store(true, Ordering::Relaxed);
@@ -64,7 +67,7 @@ fn an_archive_taken_on_a_follower_under_load_is_of_one_moment() {
 }
 
 /// Number of archives that are deliberately damaged, each in another place.
-const DAMAGED: usize = 200;
+const DAMAGED_ARCHIVES: usize = 200;
 const SEED: u64 = 0x6b6f_6e73_756c;
 
 #[test]
@@ -81,10 +84,10 @@ fn konsulctl_calls_every_damaged_archive_damaged_with_code_4() {
     let good = verify(&bytes);
     assert!(good.status.success(), "{}", String::from_utf8_lossy(&good.stderr));
     let mut rng = SmallRng::seed_from_u64(SEED);
-    for round in 0..DAMAGED {
+    for round in 0..DAMAGED_ARCHIVES {
         let mut changed = bytes.clone();
         // The first rounds damage the header, which is only a few hundred bytes long.
-        let at = rng.random_range(0..if round < DAMAGED / 4 { 200 } else { bytes.len() });
+        let at = rng.random_range(0..if round < DAMAGED_ARCHIVES / 4 { 200 } else { bytes.len() });
         let what = if round % 2 == 0 {
             changed[at] ^= 1 << rng.random_range(0..8);
             format!("a bit of byte {at}")
@@ -93,27 +96,27 @@ fn konsulctl_calls_every_damaged_archive_damaged_with_code_4() {
             format!("cut to {at} bytes")
         };
         let output = verify(&changed);
-        let said = String::from_utf8_lossy(&output.stderr);
-        let named = said.starts_with("Error: ") && said.contains("a.kbs") && !said.contains("panicked");
-        assert!(output.status.code() == Some(4) && named, "{what} of {}: {}: {said}", bytes.len(), output.status);
+        let text = String::from_utf8_lossy(&output.stderr);
+        let named = text.starts_with("Error: ") && text.contains("a.kbs") && !text.contains("panicked");
+        assert!(output.status.code() == Some(4) && named, "{what} of {}: {}: {text}", bytes.len(), output.status);
         assert!(output.stdout.is_empty(), "{what}: {}", String::from_utf8_lossy(&output.stdout));
     }
 }
 
 fn watch(nodes: &[std::net::SocketAddr], key: &str, stop: &AtomicBool) -> Vec<u64> {
-    let mut told = vec![1];
+    let mut reported = vec![1];
     let mut clients: Vec<Http> = nodes.iter().map(|node| Http::new(*node)).collect();
     for turn in 0.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let last = told[told.len() - 1];
+        let last = reported[reported.len() - 1];
         let client = &mut clients[turn % nodes.len()];
         let reply = client.get(&format!("/v1/kv/{key}?index={last}&wait=500ms")).unwrap();
         assert!(matches!(reply.status, 200 | 404), "{reply}");
-        told.push(reply.header("X-Consul-Index").unwrap().parse().unwrap());
+        reported.push(reply.header("X-Consul-Index").unwrap().parse().unwrap());
     }
-    told
+    reported
 }
 
 #[test]
@@ -151,22 +154,22 @@ fn no_index_goes_back_for_a_hundred_watchers_while_an_archive_is_restored() {
                 .map(|node| {
                     let reply = node.get("/v1/kv/watched/0?stale").map_err(|e| e.to_string())?;
                     let index: u64 = reply.header("X-Consul-Index").unwrap().parse().unwrap();
-                    so(index >= highest, format!("{} at {index}", node.name))
+                    ensure(index >= highest, format!("{} at {index}", node.name))
                 })
                 .collect::<Result<Vec<()>, String>>()
         });
         assert_eq!(seen.len(), 3);
         stop.store(true, Ordering::Relaxed);
         for (key, watcher) in watchers {
-            let told = watcher.join().unwrap();
-            assert!(told.is_sorted(), "{key} went back: {told:?}");
+            let reported = watcher.join().unwrap();
+            assert!(reported.is_sorted(), "{key} went back: {reported:?}");
         }
     });
     cluster.assert_digests_equal();
 }
 
 #[test]
-fn all_hosts_are_lost_and_the_cluster_continues_from_an_encrypted_archive_beyond_every_index() {
+fn a_lost_cluster_is_restored_from_an_encrypted_archive_with_higher_indexes() {
     let cluster = Cluster::start(3);
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     for n in 0..200 {
@@ -175,8 +178,8 @@ fn all_hosts_are_lost_and_the_cluster_continues_from_an_encrypted_archive_beyond
     }
     register(all[1]);
     let keygen = Command::new("age-keygen").args(["-o", "key.txt"]).current_dir(&cluster.dir).output().unwrap();
-    let told = String::from_utf8(keygen.stderr).unwrap();
-    let recipient = told.trim().rsplit(' ').next().unwrap();
+    let reported = String::from_utf8(keygen.stderr).unwrap();
+    let recipient = reported.trim().rsplit(' ').next().unwrap();
     let saved: serde_json::Value = ctl(&cluster, &format!("snapshot save b.kbs.age --recipient {recipient}"));
     assert_eq!(saved["encrypted"], true);
     let encrypted = std::fs::read(cluster.dir.join("b.kbs.age")).unwrap();

@@ -3,7 +3,7 @@
 mod damages;
 
 use crate::support::archives::put;
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, ctl, konsulctl, wait_until};
 use konsul_api::problems::Problems;
 use serde_json::Value;
@@ -18,9 +18,9 @@ pub(crate) struct Host<'n> {
 }
 
 /// A command that runs until this value is dropped.
-pub(crate) struct Running(Child);
+pub(crate) struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         self.0.kill().unwrap();
         self.0.wait().unwrap();
@@ -57,7 +57,7 @@ impl<'n> Host<'n> {
         });
     }
 
-    pub(crate) fn mend_destination(&self) {
+    pub(crate) fn repair_destination(&self) {
         fs::remove_file(self.destination()).unwrap();
     }
 
@@ -65,14 +65,14 @@ impl<'n> Host<'n> {
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(ctl::konsulctl());
         let word = |word: &str| if word == "TO" { self.destination() } else { word.into() };
-        command.env("KONSUL_HTTP_ADDR", konsulctl::admin(self.node)).args(line.split(' ').map(word));
+        command.env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(self.node)).args(line.split(' ').map(word));
         command.env("CREDENTIALS_DIRECTORY", &self.dir).env("RUNTIME_DIRECTORY", &self.dir);
         command.env("XDG_STATE_HOME", &self.dir).current_dir(&self.dir).stdin(Stdio::null());
         command
     }
 
-    pub(crate) fn start(&self, line: &str) -> Running {
-        Running(self.command(line).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    pub(crate) fn start(&self, line: &str) -> KillOnDrop {
+        KillOnDrop(self.command(line).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
     }
 
     pub(crate) fn run(&self, line: &str) -> Output {
@@ -80,22 +80,24 @@ impl<'n> Host<'n> {
     }
 
     #[track_caller]
-    fn done(&self, line: &str) -> String {
+    fn run_ok(&self, line: &str) -> String {
         let output = self.run(line);
         assert!(output.status.success(), "{line}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     }
 
     fn status(&self) -> Value {
-        serde_json::from_str(&self.done("--json snapshot status")).unwrap()
+        serde_json::from_str(&self.run_ok("--json snapshot status")).unwrap()
     }
 
     pub(crate) fn files(&self) -> Vec<String> {
-        fn below(dir: &Path) -> Vec<String> {
+        fn files_below(dir: &Path) -> Vec<String> {
             let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-            paths.flat_map(|path| if path.is_dir() { below(&path) } else { vec![path.display().to_string()] }).collect()
+            paths
+                .flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path.display().to_string()] })
+                .collect()
         }
-        below(&self.destination())
+        files_below(&self.destination())
     }
 }
 
@@ -110,7 +112,7 @@ pub(crate) fn wait_problems(node: &Node, expected: &[&str]) -> Problems {
         let found: Problems = node.get("/v1/cluster/problems").unwrap().json();
         let ids = found.problems.iter().map(|problem| problem.id.as_str()).filter(|id| id.starts_with("backup"));
         let ids: Vec<&str> = ids.collect();
-        so(ids == expected, format!("{ids:?}")).map(|()| found.clone())
+        ensure(ids == expected, format!("{ids:?}")).map(|()| found.clone())
     })
 }
 
@@ -121,45 +123,46 @@ fn new_key(file: &Path) -> String {
 }
 
 #[test]
-fn an_extra_copy_changes_nothing_and_stays_encrypted_but_its_maker_can_roll_back_to_it() {
+fn a_manual_backup_has_no_side_effects_stays_encrypted_and_allows_a_rollback() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let rollback = format!("snapshot rollback --cluster {}", node.status().unwrap().cluster_id);
     let host = Host::new(&cluster, node, "");
-    host.done("snapshot follow --scheduled --once --to TO");
+    host.run_ok("snapshot follow --scheduled --once --to TO");
     host.configure(&format!("KONSUL_BACKUP_OPTIONS=--recipient {}", new_key(&host.dir.join("key"))));
     assert!(String::from_utf8_lossy(&host.run("doctor").stdout).contains("the log still goes to"));
-    host.done(SAVE);
+    host.run_ok(SAVE);
     wait_problems(node, &[&format!("backup-outdated/{}", node.name)]);
-    host.done("snapshot follow --scheduled --once --to TO");
-    host.done("snapshot report saved --service-result timeout");
+    host.run_ok("snapshot follow --scheduled --once --to TO");
+    host.run_ok("snapshot report saved --service-result timeout");
 
     let before = host.status();
     assert_eq!(before["saved"]["destination"], before["destination"]);
     put(node, "color", "blue");
     fs::create_dir(host.dir.join("mine")).unwrap();
-    assert!(host.done("snapshot backup --to mine").contains(".kbs.age"));
-    assert!(!host.done("snapshot save --scheduled --report --no-encryption --to plain").contains(".kbs.age"));
-    host.done("snapshot verify --scheduled --report --newest mine --identity key");
+    assert!(host.run_ok("snapshot backup --to mine").contains(".kbs.age"));
+    assert!(!host.run_ok("snapshot save --scheduled --report --no-encryption --to plain").contains(".kbs.age"));
+    host.run_ok("snapshot verify --scheduled --report --newest mine --identity key");
     let after = host.status();
     for member in ["saved", "verified", "on_shelf", "failures", "destination", "restorable"] {
         assert_eq!(before[member], after[member], "{member}");
     }
     wait_problems(node, &[&format!("backup-saved/{}", node.name)]);
-    host.done(&format!("{rollback} --dry-run --identity key"));
+    host.run_ok(&format!("{rollback} --dry-run --identity key"));
     assert_eq!(host.run(&format!("{rollback} --dry-run")).status.code(), Some(3), "no key of the host opens a backup");
 
     put(node, "color", "red");
     for place in ["TO", "mine"] {
         let tested: Value =
-            serde_json::from_str(&host.done(&format!("--json snapshot verify --scheduled --newest {place}"))).unwrap();
+            serde_json::from_str(&host.run_ok(&format!("--json snapshot verify --scheduled --newest {place}")))
+                .unwrap();
         assert!(
             tested["archive"]["index"].is_u64() && tested["took_ms"].is_u64() && tested["digest"].is_string(),
             "{tested}"
         );
     }
-    host.done(&format!("{rollback} --from mine"));
-    assert_eq!(konsulctl::done(node, "kv get color"), "blue");
+    host.run_ok(&format!("{rollback} --from mine"));
+    assert_eq!(konsulctl::run_ok(node, "kv get color"), "blue");
 
     // Not even root can read a directory as a file.
     fs::remove_file(host.dir.join("backup.conf")).unwrap();
@@ -181,15 +184,15 @@ fn secured_backups_are_encrypted_tested_without_the_key_and_restored_on_an_empty
     let recipient = new_key(&key);
     let host = Host::new(&cluster, node, &format!("KONSUL_BACKUP_OPTIONS=--recipient {recipient}"));
     put(node, "db/password", "first");
-    assert!(host.done("snapshot backup").contains("verified by a test restore, and encrypted"));
-    assert!(host.done("snapshot list").contains(".kbs.age"));
+    assert!(host.run_ok("snapshot backup").contains("verified by a test restore, and encrypted"));
+    assert!(host.run_ok("snapshot list").contains(".kbs.age"));
 
-    host.done(SAVE);
+    host.run_ok(SAVE);
     let before = host.status()["verified"]["index"].as_u64().unwrap();
-    host.done(VERIFY);
+    host.run_ok(VERIFY);
     assert!(host.status()["verified"]["index"].as_u64().unwrap() > before, "the weekly test needs no key");
     put(node, "db/password", "second");
-    host.done("snapshot follow --once --to TO");
+    host.run_ok("snapshot follow --once --to TO");
     let files = host.files();
     assert!(files.len() > 3 && files.iter().all(|file| file.ends_with(".age")), "{files:?}");
 
@@ -212,14 +215,14 @@ fn secured_backups_are_encrypted_tested_without_the_key_and_restored_on_an_empty
 
     node.kill9();
     node.wipe();
-    host.done(&format!(
+    host.run_ok(&format!(
         "snapshot restore TO --empty-host --identity {} --config {}",
         key.display(),
         node.config.display()
     ));
     node.start();
     cluster.wait_healthy();
-    assert_eq!(konsulctl::done(node, "kv get db/password"), "second");
+    assert_eq!(konsulctl::run_ok(node, "kv get db/password"), "second");
 }
 
 #[test]
@@ -232,50 +235,50 @@ fn a_failed_job_and_an_ignored_line_are_problems_until_they_are_corrected() {
     host.break_destination();
     assert_eq!(host.run(SAVE).status.code(), Some(1));
     // The end of the unit adds nothing to a failure that the command has reported, and a backup into a single file does not end it.
-    host.done("snapshot report saved --service-result exit-code");
-    host.done("snapshot save --report single.kbs");
+    host.run_ok("snapshot report saved --service-result exit-code");
+    host.run_ok("snapshot save --report single.kbs");
     let found = wait_problems(node, &[&saved, &settings]);
     assert_eq!(found.headline, format!("The backup on {} has failed, and 1 more problem", node.name));
     assert!(found.problems[0].explanation.cause.contains("backups"), "{found:?}");
     assert!(found.problems[1].explanation.cause.starts_with("line 2 has no effect"), "{found:?}");
 
-    host.mend_destination();
+    host.repair_destination();
     host.configure("");
-    host.done(SAVE);
-    host.done("snapshot report verified --service-result success");
+    host.run_ok(SAVE);
+    host.run_ok("snapshot report verified --service-result success");
     wait_problems(node, &[]);
-    host.done("snapshot report verified --service-result timeout");
+    host.run_ok("snapshot report verified --service-result timeout");
     let step = wait_problems(node, &[&verified]).problems.remove(0).explanation.step;
     assert!(step.host.is_empty() && step.advice.ends_with("on each server"), "{step:?}");
-    host.done(VERIFY);
+    host.run_ok(VERIFY);
     wait_problems(node, &[]);
-    host.done("snapshot report log --service-result exit-code");
-    assert!(host.done("snapshot status").contains(&format!("log on {}, since ", node.name)));
-    host.done("snapshot report log --resolved");
+    host.run_ok("snapshot report log --service-result exit-code");
+    assert!(host.run_ok("snapshot status").contains(&format!("log on {}, since ", node.name)));
+    host.run_ok("snapshot report log --resolved");
     wait_problems(node, &[]);
 }
 
 #[test]
-fn a_host_that_does_not_lead_keeps_backups_of_its_own_and_answers_for_them() {
+fn a_follower_keeps_its_own_backups_and_reports_their_status() {
     let cluster = Cluster::start(3);
     let leader = Host::new(&cluster, &cluster.nodes[cluster.leader()], "");
     let second = Host::new(&cluster, &cluster.nodes[cluster.followers()[0]], "");
-    assert!(second.done(SAVE).starts_with("Nothing to do"));
+    assert!(second.run_ok(SAVE).starts_with("Nothing to do"));
     second.configure("KONSUL_BACKUP_OWN_COPY=yes");
     second.break_destination();
     assert!(!second.run(SAVE).status.success());
-    leader.done(SAVE);
+    leader.run_ok(SAVE);
     wait_problems(leader.node, &[&format!("backup-saved/{}", second.node.name)]);
 
-    second.mend_destination();
-    second.done(SAVE);
+    second.repair_destination();
+    second.run_ok(SAVE);
     wait_problems(leader.node, &[]);
     put(leader.node, "after", "the archive");
     wait_until("the second host has the write in its log", || {
-        second.done("snapshot follow --scheduled --once --to TO");
-        so(second.files().iter().any(|file| file.ends_with(".kls")), "it has no segment")
+        second.run_ok("snapshot follow --scheduled --once --to TO");
+        ensure(second.files().iter().any(|file| file.ends_with(".kls")), "it has no segment")
     });
     for host in [&leader, &second] {
-        assert!(host.done(VERIFY).contains("Test restore succeeded"), "{}", host.node.name);
+        assert!(host.run_ok(VERIFY).contains("Test restore succeeded"), "{}", host.node.name);
     }
 }

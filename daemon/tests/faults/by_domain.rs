@@ -1,23 +1,23 @@
 //! New nodes whose configuration contains only a token and the name of a domain.
 
-use crate::support::cluster::Entry;
+use crate::support::cluster::Formation;
 use crate::support::ctl::konsulctl as program;
 use crate::support::dnsmasq::{self, Dnsmasq};
 use crate::support::konsulctl;
 use crate::support::net::{self, Net};
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, skip, wait_until};
 use std::net::SocketAddr;
 use std::process::Command;
 
 const SERVICE: &str = "_konsul._tcp.example.test";
 
-fn domain(options: Options) -> Cluster {
-    let server = SocketAddr::new(Net::here(), dnsmasq::PORT);
+fn prepare_cluster(options: Options) -> Cluster {
+    let server = SocketAddr::new(Net::test_address(), dnsmasq::PORT);
     let lines = format!(
         "join_token_file = \"/nowhere\"\n[discovery]\ndns_domain = \"example.test\"\ndns_server = \"{server}\""
     );
-    let cluster = Cluster::prepare(Options { net: true, entry: Entry::Own(lines), ..options });
+    let cluster = Cluster::prepare(Options { net: true, formation: Formation::Custom(lines), ..options });
     for node in cluster.nodes.iter().chain(&cluster.spare) {
         // As in the packages, the token comes from the default credential.
         node.replace_in_config("join_token_file = \"/nowhere\"\n", "");
@@ -34,7 +34,7 @@ fn records(nodes: std::ops::RangeInclusive<usize>) -> Vec<String> {
     both.collect()
 }
 
-fn answers(server: &mut Dnsmasq, records: &[String]) {
+fn serve_records(server: &mut Dnsmasq, records: &[String]) {
     server.restart(1, &records.iter().map(String::as_str).collect::<Vec<_>>());
 }
 
@@ -46,8 +46,9 @@ fn bootstrap_token(nodes: usize) -> String {
 }
 
 #[test]
-fn a_node_that_others_know_by_name_forms_too() {
-    let cluster = Cluster::prepare(Options { nodes: 1, entry: Entry::Own(String::new()), ..Options::default() });
+fn a_node_that_is_known_by_host_name_can_form_a_cluster() {
+    let cluster =
+        Cluster::prepare(Options { nodes: 1, formation: Formation::Custom(String::new()), ..Options::default() });
     let node = &cluster.nodes[0];
     node.replace_in_config("[peer]\n", "[peer]\nadvertise = \"localhost:8300\"\n");
     node.give_credential("join-token", &bootstrap_token(1));
@@ -58,7 +59,8 @@ fn a_node_that_others_know_by_name_forms_too() {
 
 /// Starts a node that forms a cluster with this token.
 fn formed_with(token: &str) -> Cluster {
-    let cluster = Cluster::prepare(Options { nodes: 1, entry: Entry::Own(String::new()), ..Options::default() });
+    let cluster =
+        Cluster::prepare(Options { nodes: 1, formation: Formation::Custom(String::new()), ..Options::default() });
     cluster.nodes[0].give_credential("join-token", token);
     cluster.nodes[0].start();
     cluster.wait_healthy();
@@ -70,8 +72,8 @@ fn only_a_bootstrap_token_of_an_earlier_release_lets_every_client_administer() {
     let earlier = "konsul-bootstrap-v1.abcdefg2.1.gaytemzugu3doobzmfrggzdfmztwq2lk.fh5r";
     for (token, status) in [(bootstrap_token(1).as_str(), 403), (earlier, 200)] {
         let cluster = formed_with(token);
-        assert_eq!(crate::support::ask(&cluster.nodes[0], "", "POST /v1/cluster/join-token", "{}").status, status);
-        konsulctl::done(&cluster.nodes[0], "cluster generate-token");
+        assert_eq!(crate::support::send_as(&cluster.nodes[0], "", "POST /v1/cluster/join-token", "{}").status, status);
+        konsulctl::run_ok(&cluster.nodes[0], "cluster generate-token");
     }
 }
 
@@ -79,21 +81,21 @@ fn only_a_bootstrap_token_of_an_earlier_release_lets_every_client_administer() {
 fn a_restart_does_not_revive_a_bootstrap_token_after_the_ca_was_replaced() {
     let cluster = formed_with(&bootstrap_token(1));
     let node = &cluster.nodes[0];
-    konsulctl::done(node, "ca rotate --compromised");
+    konsulctl::run_ok(node, "ca rotate --compromised");
     node.terminate();
     // The cluster does not know this token, like one that it has deleted after its expiry.
     node.give_credential("join-token", &bootstrap_token(3));
     node.start();
     cluster.wait_healthy();
-    assert_eq!(konsulctl::done(node, "cluster tokens --json"), "[]");
+    assert_eq!(konsulctl::run_ok(node, "cluster tokens --json"), "[]");
 }
 
 #[test]
 fn three_fresh_nodes_with_a_domain_and_a_token_form_one_cluster_by_themselves_once_dns_answers() {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
-    let cluster = domain(Options { nodes: 3, spare: 1, ..Options::default() });
+    let cluster = prepare_cluster(Options { nodes: 3, spare: 1, ..Options::default() });
     let token = bootstrap_token(3);
     for node in &cluster.nodes {
         node.give_credential("join-token", &token);
@@ -103,18 +105,18 @@ fn three_fresh_nodes_with_a_domain_and_a_token_form_one_cluster_by_themselves_on
     for node in &cluster.nodes {
         wait_until(&format!("{} says what it lacks", node.name), || {
             let (code, reasons) = node.ready()?;
-            so(code == 503 && reasons.iter().any(|r| r.contains("no contact point")), format!("{code} {reasons:?}"))
+            ensure(code == 503 && reasons.iter().any(|r| r.contains("no contact point")), format!("{code} {reasons:?}"))
         });
         node.wait_log(&["discovery failed"]);
     }
-    let mut server = Dnsmasq::at(Net::here());
+    let mut server = Dnsmasq::at(Net::test_address());
     let wrong = [
         format!("srv-host={SERVICE},nowhere.example.test,8300,1,10"),
         format!("srv-host={SERVICE},n1.example.test,0,2,10"),
         format!("srv-host={SERVICE},nobody.example.test,8300,3,10"),
         format!("host-record=nobody.example.test,{}", net::address(99)),
     ];
-    answers(&mut server, &[records(1..=3), wrong.to_vec()].concat());
+    serve_records(&mut server, &[records(1..=3), wrong.to_vec()].concat());
     let status = cluster.wait_healthy();
     for node in &cluster.nodes {
         assert_eq!(node.status().unwrap().cluster_id, status.cluster_id, "{}", node.name);
@@ -127,20 +129,20 @@ fn three_fresh_nodes_with_a_domain_and_a_token_form_one_cluster_by_themselves_on
     let formed = cluster.nodes.iter().filter(|node| node.log_text().contains("forming a new cluster"));
     assert_eq!(formed.count(), 1);
     // The other nodes have used up the bootstrap token.
-    let listed = konsulctl::done(&cluster.nodes[1], "cluster tokens");
+    let listed = konsulctl::run_ok(&cluster.nodes[1], "cluster tokens");
     assert!(listed.contains("used up") && listed.contains("2 of 2"), "{listed}");
 
     // A fourth node starts later in the same way. The bootstrap token is no longer valid for it, and the node reports that.
     let fourth = &cluster.spare[0];
     fourth.give_credential("join-token", &token);
-    answers(&mut server, &records(1..=3));
+    serve_records(&mut server, &records(1..=3));
     fourth.start();
     wait_until("n4 says why it is not admitted", || {
         let (_, reasons) = fourth.ready()?;
-        so(reasons.iter().any(|reason| reason.contains("by the maximum number of nodes")), format!("{reasons:?}"))
+        ensure(reasons.iter().any(|reason| reason.contains("by the maximum number of nodes")), format!("{reasons:?}"))
     });
     fourth.kill9();
-    fourth.give_credential("join-token", &konsulctl::done(&cluster.nodes[2], "cluster generate-token"));
+    fourth.give_credential("join-token", &konsulctl::run_ok(&cluster.nodes[2], "cluster generate-token"));
     fourth.start();
     let all: Vec<&Node> = cluster.nodes.iter().chain(&cluster.spare).collect();
     let status = cluster.wait_healthy_of(&all);

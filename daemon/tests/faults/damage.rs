@@ -5,7 +5,7 @@ mod restored_disk;
 mod state;
 
 use crate::support::node::tail;
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::workload::read_all;
 use crate::support::{Cluster, Node, Options, Writers, check_writes, wait_until};
 use std::fs;
@@ -101,7 +101,7 @@ fn a_leader_replaces_its_damaged_snapshot_when_a_member_refuses_it() {
     for node in cluster.running() {
         wait_until("the log is purged", || {
             let log_bytes = node.metric("konsul_raft_log_size_bytes", "")?;
-            so(log_bytes < 4e6, format!("the log has {log_bytes} bytes"))
+            ensure(log_bytes < 4e6, format!("the log has {log_bytes} bytes"))
         });
         let path = files(&node.data_dir.join("snap"), "snap").pop().unwrap();
         let content = fs::read(&path).unwrap();
@@ -156,12 +156,12 @@ fn a_single_node_with_a_damaged_log_refuses_to_start_with_the_reason() {
     node.kill9();
     flip_log(node, marker);
     node.start();
-    let status = node.ended();
+    let status = node.wait_exit();
     assert_eq!(status.code(), Some(1));
     let log = node.log_text();
-    let said = log.lines().any(|line| line.contains("is damaged: ") && line.contains("raft"));
-    assert!(said, "it does not say what is wrong:\n{}", tail(&log, 5));
+    let text = log.lines().any(|line| line.contains("is damaged: ") && line.contains("raft"));
+    assert!(text, "it does not say what is wrong:\n{}", tail(&log, 5));
     // The node left its files unchanged.
     assert!(!files(&node.data_dir.join("raft/log"), "wal").is_empty());
-    wait_until("nothing listens", || so(node.get("/health/live").is_err(), "it answers"));
+    wait_until("nothing listens", || ensure(node.get("/health/live").is_err(), "it answers"));
 }

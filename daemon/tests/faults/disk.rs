@@ -1,9 +1,11 @@
 //! Full and frozen disks, and power cuts.
 
 use crate::support::cluster::Disk;
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::workload::read_all;
-use crate::support::{Cluster, Node, Options, Writers, agents, ask, check_writes, konsulctl, mount, skip, wait_until};
+use crate::support::{
+    Cluster, Node, Options, Writers, agents, check_writes, konsulctl, mount, send_as, skip, wait_until,
+};
 use serde_json::Value;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -38,22 +40,25 @@ impl Node {
 fn wait_disk_full(node: &Node) {
     wait_until(&format!("{} says that its disk is full", node.name), || {
         let (code, reasons) = node.ready()?;
-        so(code == 503 && reasons.iter().any(|reason| reason.contains("disk full")), format!("{code} {reasons:?}"))?;
+        ensure(
+            code == 503 && reasons.iter().any(|reason| reason.contains("disk full")),
+            format!("{code} {reasons:?}"),
+        )?;
         let read_only = node.metric("konsul_store_read_only", "")?;
-        so(read_only == 1.0, format!("konsul_store_read_only {read_only}"))
+        ensure(read_only == 1.0, format!("konsul_store_read_only {read_only}"))
     });
 }
 
 fn wait_headline(node: &Node, beginning: &str) {
     wait_until(&format!("the headline begins with {beginning:?}"), || {
         let reply = node.get("/v1/cluster/problems?stale").map_err(|error| error.to_string())?;
-        so(reply.text().contains(&format!(r#""headline":"{beginning}"#)), reply.to_string())
+        ensure(reply.text().contains(&format!(r#""headline":"{beginning}"#)), reply.to_string())
     });
 }
 
-fn transfer_to(asked: &Node, target: &Node) -> String {
+fn transfer_to(requested: &Node, target: &Node) -> String {
     let to = format!(r#"{{"to":"{}"}}"#, target.name);
-    let reply = asked.client().request("PUT", "/v1/cluster/transfer-leadership", to.as_bytes()).unwrap();
+    let reply = requested.client().request("PUT", "/v1/cluster/transfer-leadership", to.as_bytes()).unwrap();
     format!("{} {}", reply.status, reply.text())
 }
 
@@ -61,19 +66,20 @@ fn wait_written(cluster: &Cluster, key: &str) {
     for node in &cluster.nodes {
         wait_until(&format!("{} takes a write", node.name), || {
             let reply = node.client().put(key, "", node.name.as_bytes()).map_err(|e| e.to_string())?;
-            so(reply.is_true(), reply.to_string())
+            ensure(reply.is_true(), reply.to_string())
         });
     }
 }
 
 #[test]
 fn a_full_disk_turns_read_only_and_recovers() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
     let storage = Some("free_reserve = \"16MiB\"\nballast = \"4MiB\"");
-    let cluster = Cluster::with(Options { nodes: 3, storage, disk: Disk::Each(mount::small), ..Options::default() });
+    let cluster =
+        Cluster::with(Options { nodes: 3, storage, disk: Disk::PerNode(mount::small_tmpfs), ..Options::default() });
     wait_written(&cluster, "a");
 
     // A full disk of one follower does not affect the cluster, and clients can even write through that node.
@@ -102,7 +108,7 @@ fn a_full_disk_turns_read_only_and_recovers() {
         for node in &cluster.nodes {
             wait_until(&format!("{} refuses writes", node.name), || {
                 let reply = node.client().put("c", "", b"x").map_err(|e| e.to_string())?;
-                so(reply.status == 503 && reply.text().starts_with("read-only: disk full"), reply.to_string())
+                ensure(reply.status == 503 && reply.text().starts_with("read-only: disk full"), reply.to_string())
             });
             assert!(read_all(node, "").contains_key("b"), "{} reads nothing", node.name);
         }
@@ -125,20 +131,21 @@ fn a_full_disk_turns_read_only_and_recovers() {
 fn wait_history(node: &Node, key: &str, expected: bool) {
     wait_until(&format!("the history has {key}: {expected}"), || {
         let reply = node.get(&format!("/v1/cluster/history/{key}")).map_err(|error| error.to_string())?;
-        so(reply.status == 200, reply.to_string())?;
+        ensure(reply.status == 200, reply.to_string())?;
         let history: Value = reply.json();
-        so(history["changes"].as_array().unwrap().is_empty() != expected, history.to_string())
+        ensure(history["changes"].as_array().unwrap().is_empty() != expected, history.to_string())
     });
 }
 
 #[test]
 fn the_history_stays_until_no_voter_has_space() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
     let storage = Some("free_reserve = \"16MiB\"\nballast = \"4MiB\"");
-    let cluster = Cluster::with(Options { nodes: 3, storage, disk: Disk::Each(mount::small), ..Options::default() });
+    let cluster =
+        Cluster::with(Options { nodes: 3, storage, disk: Disk::PerNode(mount::small_tmpfs), ..Options::default() });
     let delete = |node: &Node, key: &str| drop(node.client().request("DELETE", &format!("/v1/kv/{key}"), b""));
     wait_written(&cluster, "precious");
     delete(&cluster.nodes[0], "precious");
@@ -156,7 +163,7 @@ fn the_history_stays_until_no_voter_has_space() {
             drop(cluster.nodes[cluster.leader()].client().put(&key, "", b"kept"));
             delete(leader, &key);
             let reply = leader.get(&format!("/v1/cluster/history/{key}?full")).map_err(|error| error.to_string())?;
-            so(reply.text().contains("a2VwdA=="), reply.to_string())
+            ensure(reply.text().contains("a2VwdA=="), reply.to_string())
         });
     }
     let last = &cluster.nodes[cluster.leader()];
@@ -166,11 +173,11 @@ fn the_history_stays_until_no_voter_has_space() {
 
 #[test]
 fn a_leader_with_a_frozen_disk_hands_over_and_its_disk_is_named() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
-    let cluster = agents::with_agent(Options { nodes: 3, disk: Disk::Each(mount::ext4), ..Options::default() });
+    let cluster = agents::with_agent(Options { nodes: 3, disk: Disk::PerNode(mount::ext4), ..Options::default() });
     let storm = Writers::start(&cluster.addresses(), 3, "w");
     storm.wait_progress(20);
     let (leader, other) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
@@ -200,10 +207,10 @@ fn a_leader_with_a_frozen_disk_hands_over_and_its_disk_is_named() {
 
 #[test]
 fn a_single_node_with_a_frozen_disk_is_not_healthy() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         return skip(&why);
     }
-    let cluster = Cluster::with(Options { nodes: 1, disk: Disk::Each(mount::ext4), ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 1, disk: Disk::PerNode(mount::ext4), ..Options::default() });
     let node = &cluster.nodes[0];
     let storm = Writers::start(&cluster.addresses(), 1, "w");
     storm.wait_progress(1);
@@ -211,7 +218,7 @@ fn a_single_node_with_a_frozen_disk_is_not_healthy() {
     wait_until("its status names the disk", || {
         let status = node.status()?;
         let problem = status.members[0].problem.clone().unwrap_or_default();
-        so(status.healthy == Some(false) && problem.starts_with("disk stalled"), format!("{status:?}"))
+        ensure(status.healthy == Some(false) && problem.starts_with("disk stalled"), format!("{status:?}"))
     });
     drop(frozen);
     check_writes(&[node], "w", &storm.finish());
@@ -219,50 +226,51 @@ fn a_single_node_with_a_frozen_disk_is_not_healthy() {
 }
 
 #[test]
-fn a_node_with_a_frozen_disk_renews_sessions_until_rights_are_revoked() {
-    if let Some(why) = mount::missing() {
+fn a_node_with_a_frozen_disk_renews_sessions_until_permissions_are_revoked() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
     let raft = "hold = \"2s\"";
-    let cluster = Cluster::with(Options { nodes: 3, raft, disk: Disk::Each(mount::ext4), ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 3, raft, disk: Disk::PerNode(mount::ext4), ..Options::default() });
     let (leader, follower) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
-    let root = konsulctl::done(leader, "acl enable");
+    let root = konsulctl::run_ok(leader, "acl enable");
     let created = |line: &str, body: &str, member: &str| {
-        let reply = ask(leader, &root, line, body);
+        let reply = send_as(leader, &root, line, body);
         assert_eq!(reply.status, 200, "{reply}");
         reply.json::<Value>()[member].as_str().unwrap().to_owned()
     };
     let token = created("PUT /v1/acl/token", r#"{"Policies":[{"Name":"global-management"}]}"#, "SecretID");
-    let accessor = ask(leader, &token, "GET /v1/acl/token/self", "").json::<Value>()["AccessorID"].clone();
+    let accessor = send_as(leader, &token, "GET /v1/acl/token/self", "").json::<Value>()["AccessorID"].clone();
     let [kept, ended] = [(); 2].map(|()| created("PUT /v1/session/create", r#"{"TTL":"1h","NodeChecks":[]}"#, "ID"));
-    let renew = |session: &str| ask(follower, &token, &format!("PUT /v1/session/renew/{session}"), "");
+    let renew = |session: &str| send_as(follower, &token, &format!("PUT /v1/session/renew/{session}"), "");
     let wait_renewal = |session: &str, status: u16| {
         wait_until(&format!("the renewal gets {status}"), || {
             let reply = renew(session);
-            so(reply.status == status, reply.to_string())
+            ensure(reply.status == status, reply.to_string())
         });
     };
     wait_renewal(&ended, 200);
 
     let _frozen = mount::freeze(follower.data_dir.parent().unwrap());
-    assert!(ask(leader, &root, &format!("PUT /v1/session/destroy/{ended}"), "").is_true());
+    assert!(send_as(leader, &root, &format!("PUT /v1/session/destroy/{ended}"), "").is_true());
     wait_renewal(&kept, 200);
     // The state of the follower still contains this session, and then this token.
     wait_renewal(&ended, 404);
-    assert!(ask(leader, &root, &format!("DELETE /v1/acl/token/{}", accessor.as_str().unwrap()), "").is_true());
+    assert!(send_as(leader, &root, &format!("DELETE /v1/acl/token/{}", accessor.as_str().unwrap()), "").is_true());
     let refused = renew(&kept);
     assert!(refused.status >= 500, "{refused}");
 }
 
 #[test]
 fn a_member_that_cannot_store_new_entries_refuses_reads_with_the_reason() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
     let storage = Some("free_reserve = \"16MiB\"\nballast = \"4MiB\"");
-    let cluster = Cluster::with(Options { nodes: 3, storage, disk: Disk::Each(mount::small), ..Options::default() });
+    let cluster =
+        Cluster::with(Options { nodes: 3, storage, disk: Disk::PerNode(mount::small_tmpfs), ..Options::default() });
     wait_written(&cluster, "a");
     let follower = &cluster.nodes[cluster.followers()[0]];
     let leader = &cluster.nodes[cluster.leader()];
@@ -274,23 +282,23 @@ fn a_member_that_cannot_store_new_entries_refuses_reads_with_the_reason() {
         fill(follower, 0);
         assert!(leader.client().put("b", "", b"x").unwrap().is_true());
         let reply = read("")?;
-        so(reply.status == 503 && reply.text().contains("disk full"), reply.to_string())
+        ensure(reply.status == 503 && reply.text().contains("disk full"), reply.to_string())
     });
     assert_eq!(read("&stale").unwrap().status, 200);
     fs::remove_file(follower.filler()).unwrap();
     wait_until("the follower answers again", || {
         let reply = read("")?;
-        so(reply.status == 200, reply.to_string())
+        ensure(reply.status == 200, reply.to_string())
     });
 }
 
 #[test]
 fn a_read_only_disk_refuses_writes_while_reads_continue() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
-    let cluster = Cluster::with(Options { nodes: 1, disk: Disk::Each(mount::ext4), ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 1, disk: Disk::PerNode(mount::ext4), ..Options::default() });
     let node = &cluster.nodes[0];
     wait_written(&cluster, "a");
     mount::make_read_only(node.data_dir.parent().unwrap());
@@ -303,19 +311,19 @@ fn a_read_only_disk_refuses_writes_while_reads_continue() {
 
 /// Mounts a small disk, and another one for the state.
 fn two_disks(home: &Path) {
-    mount::small(home);
+    mount::small_tmpfs(home);
     let state = home.join("state");
     fs::create_dir(&state).unwrap();
-    mount::small(&state);
+    mount::small_tmpfs(&state);
 }
 
 #[test]
-fn followers_wait_while_another_program_fills_their_disks() {
-    if let Some(why) = mount::missing() {
+fn followers_wait_while_another_process_fills_their_disks() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
-    let cluster = Cluster::with(Options { nodes: 3, disk: Disk::Each(two_disks), ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 3, disk: Disk::PerNode(two_disks), ..Options::default() });
     let storm = Writers::start(&cluster.addresses(), 4, "w");
     storm.wait_progress(20);
     let leader = &cluster.nodes[cluster.leader()];
@@ -351,11 +359,11 @@ fn followers_wait_while_another_program_fills_their_disks() {
 
 #[test]
 fn a_file_system_without_inodes_refuses_writes_and_recovers() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
-    let cluster = Cluster::with(Options { nodes: 1, disk: Disk::Each(mount::few_inodes), ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 1, disk: Disk::PerNode(mount::few_inodes), ..Options::default() });
     let node = &cluster.nodes[0];
     let others = node.filler();
     fs::create_dir(&others).unwrap();
@@ -374,12 +382,13 @@ static VALUE: [u8; 512 << 10] = [b'v'; 512 << 10];
 
 #[test]
 fn a_disk_that_the_log_filled_takes_writes_again_by_itself() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
     let storage = Some("free_reserve = \"16MiB\"\nballast = \"4MiB\"");
-    let cluster = Cluster::with(Options { nodes: 1, storage, disk: Disk::Each(mount::small), ..Options::default() });
+    let cluster =
+        Cluster::with(Options { nodes: 1, storage, disk: Disk::PerNode(mount::small_tmpfs), ..Options::default() });
     let node = &cluster.nodes[0];
     // One key is written repeatedly: much more log than the disk holds, and hardly any data.
     let mut refused = 0;
@@ -387,7 +396,7 @@ fn a_disk_that_the_log_filled_takes_writes_again_by_itself() {
         wait_until("the node takes a write", || {
             let reply = node.client().put("one", &format!("flags={round}"), &VALUE).map_err(|e| e.to_string())?;
             refused += u32::from(reply.status == 503);
-            so(reply.is_true(), reply.to_string())
+            ensure(reply.is_true(), reply.to_string())
         });
     }
     assert!(refused > 0, "the disk was never full: this proves nothing");
@@ -396,7 +405,7 @@ fn a_disk_that_the_log_filled_takes_writes_again_by_itself() {
 }
 
 /// Returns bytes that cannot be compressed.
-fn noise(bytes: usize) -> Vec<u8> {
+fn random_bytes(bytes: usize) -> Vec<u8> {
     let mut last = 1u64;
     let next = || {
         last ^= last << 13;
@@ -409,17 +418,17 @@ fn noise(bytes: usize) -> Vec<u8> {
 
 /// Fills the disk with values until the node rejects writes, then deletes them. There are no other writes.
 fn fill_with_values(storage: &'static str, log: &str, disk: fn(&Path)) {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
-    let options = Options { nodes: 1, storage: Some(storage), disk: Disk::Each(disk), ..Options::default() };
+    let options = Options { nodes: 1, storage: Some(storage), disk: Disk::PerNode(disk), ..Options::default() };
     let cluster = Cluster::prepare(options);
     let node = &cluster.nodes[0];
     node.replace_in_config("log_prealloc = \"1MiB\"", log);
     node.start();
     cluster.wait_healthy();
-    let value = noise(VALUE.len());
+    let value = random_bytes(VALUE.len());
     let mut client = node.client();
     let mut rounds = Vec::new();
     // The space becomes free shortly afterwards, when the node has built a snapshot without the values.
@@ -434,7 +443,7 @@ fn fill_with_values(storage: &'static str, log: &str, disk: fn(&Path)) {
         assert_eq!(client.get("/v1/kv/big/0/0?raw").unwrap().status, if round == 0 { 200 } else { 404 });
         wait_until("the values are deleted", || {
             let reply = client.request("DELETE", "/v1/kv/big/?recurse", b"").map_err(|error| error.to_string())?;
-            so(reply.is_true(), reply.to_string())
+            ensure(reply.is_true(), reply.to_string())
         });
         wait_written(&cluster, "after");
         if round > 0 && written > rounds[0] / 2 {
@@ -449,13 +458,13 @@ fn fill_with_values(storage: &'static str, log: &str, disk: fn(&Path)) {
 #[test]
 fn a_disk_that_values_filled_takes_writes_again_after_they_were_deleted() {
     let storage = "free_reserve = \"16MiB\"\nballast = \"4MiB\"\nlog_keep = \"8MiB\"";
-    fill_with_values(storage, "log_prealloc = \"1MiB\"", mount::small);
+    fill_with_values(storage, "log_prealloc = \"1MiB\"", mount::small_tmpfs);
 }
 
 #[test]
 #[ignore = "writes 1 GB; scripts/test upgrade runs it"]
 fn a_disk_of_one_gibibyte_takes_writes_again_with_the_default_settings() {
-    fill_with_values("", "", mount::gibibyte);
+    fill_with_values("", "", mount::ext4_gibibyte);
 }
 
 #[test]
@@ -483,7 +492,7 @@ fn a_full_state_refuses_writes_while_reads_and_deletes_work() {
 
 #[test]
 fn a_power_cut_loses_nothing_acknowledged() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
@@ -498,7 +507,7 @@ fn a_power_cut_loses_nothing_acknowledged() {
         // A node that cannot flush must stop by itself, without acknowledging anything before.
         wait_until("no node goes on", || {
             let gone = cluster.nodes.iter().filter(|node| node.status().is_err()).count();
-            so(gone >= 2, format!("{gone} of 3 ended"))
+            ensure(gone >= 2, format!("{gone} of 3 ended"))
         });
         cluster.nodes.iter().for_each(Node::kill9);
         written.extend(storm.finish());

@@ -1,8 +1,8 @@
 //! Distant voters need no setting. `KONSUL_TEST_IDLE_SECONDS` is the time for which each distance is observed.
 
-use crate::support::cluster::Entry;
-use crate::support::wait::so;
-use crate::support::{Cluster, Options, Timing, ask, konsulctl, wait_until};
+use crate::support::cluster::Formation;
+use crate::support::wait::ensure;
+use crate::support::{Cluster, Options, Timing, konsulctl, send_as, wait_until};
 use konsul_api::problems::Problems;
 use konsul_api::session::SessionCreated;
 use std::io;
@@ -47,41 +47,41 @@ async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, delay: Duration) ->
     tokio::try_join!(receive, deliver).map(drop)
 }
 
-fn stays_quiet(round_trip: Duration) {
-    let entry = Entry::Own("form = \"init\"".to_owned());
-    let cluster = Cluster::prepare(Options { nodes: 3, entry, timing: Timing::Lan, ..Options::default() });
+fn assert_stable(round_trip: Duration) {
+    let formation = Formation::Custom("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes: 3, formation, timing: Timing::Lan, ..Options::default() });
     let relays = Runtime::new().unwrap();
     for node in &cluster.nodes {
         let listener = relays.block_on(TcpListener::bind((node.http.ip(), 8301))).unwrap();
         node.replace_in_config("[peer]\n", &format!("[peer]\nadvertise = \"{}\"\n", listener.local_addr().unwrap()));
         relays.spawn(relay(listener, SocketAddr::new(node.http.ip(), 8300), round_trip / 2));
         node.start();
-        node.wait_waiting();
+        node.wait_joinable();
     }
-    konsulctl::enter(&cluster.nodes);
+    konsulctl::form_and_join(&cluster.nodes);
     cluster.wait_healthy();
     let follower = &cluster.nodes[cluster.followers()[0]];
     let session = wait_until("a session that depends on the health of its host", || {
-        let reply = ask(follower, "", "PUT /v1/session/create", "{}");
-        so(reply.status == 200, reply.to_string()).map(|()| reply.json::<SessionCreated>().id)
+        let reply = send_as(follower, "", "PUT /v1/session/create", "{}");
+        ensure(reply.status == 200, reply.to_string()).map(|()| reply.json::<SessionCreated>().id)
     });
     let term = cluster.wait_healthy().node.term;
     let idle_s = std::env::var("KONSUL_TEST_IDLE_SECONDS").map_or(10, |seconds| seconds.parse().unwrap());
     let end = Instant::now() + Duration::from_secs(idle_s);
     for node in cluster.nodes.iter().cycle().take_while(|_| Instant::now() < end) {
-        let found: Problems = ask(node, "", "GET /v1/cluster/problems?stale", "").json();
+        let found: Problems = send_as(node, "", "GET /v1/cluster/problems?stale", "").json();
         assert_eq!(found.count, 0, "{}: {}", node.name, found.headline);
     }
     assert_eq!(cluster.wait_healthy().node.term, term);
-    assert_eq!(ask(follower, "", &format!("PUT /v1/session/renew/{session}"), "").status, 200);
+    assert_eq!(send_as(follower, "", &format!("PUT /v1/session/renew/{session}"), "").status, 200);
 }
 
 #[test]
 fn voters_70_ms_apart_keep_their_leader_and_their_sessions() {
-    stays_quiet(Duration::from_millis(70));
+    assert_stable(Duration::from_millis(70));
 }
 
 #[test]
 fn voters_150_ms_apart_keep_their_leader_and_their_sessions() {
-    stays_quiet(Duration::from_millis(150));
+    assert_stable(Duration::from_millis(150));
 }

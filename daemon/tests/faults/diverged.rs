@@ -3,7 +3,7 @@
 
 use crate::damage::flip;
 use crate::support::ctl::konsulctl;
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Http, Node, Options, wait_until};
 use konsul_api::audit::AuditRow;
 use konsul_api::cluster::CompareResponse;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 const MARKER: &str = "this value will be damaged";
 /// Timeout of requests to a node that is stopping and may not answer.
-const SHORT: Duration = Duration::from_secs(2);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn start(nodes: usize, raft: &'static str) -> Cluster {
     let cluster = Cluster::with(Options { nodes, raft, ..Options::default() });
@@ -43,15 +43,15 @@ fn damage(node: &Node) {
     node.start();
 }
 
-fn marked(node: &Node, how: &str) -> Result<(u16, String), String> {
+fn read_marker(node: &Node, how: &str) -> Result<(u16, String), String> {
     let reply = node.get(&format!("/v1/kv/marked?raw&{how}")).map_err(|error| error.to_string())?;
     Ok((reply.status, reply.text()))
 }
 
 /// Checks that the node refuses every request and names the reason.
-fn is_fenced(node: &Node) {
+fn assert_fenced(node: &Node) {
     for how in ["stale", "consistency=leader", "consistent", "index=1&wait=1s"] {
-        let (status, text) = marked(node, how).unwrap();
+        let (status, text) = read_marker(node, how).unwrap();
         assert_eq!(status, 503, "{} shows what it holds: {how}: {text}", node.name);
         assert!(text.contains("fenced") && text.contains("corrupted-storage"), "{text}");
     }
@@ -63,8 +63,8 @@ fn is_fenced(node: &Node) {
     assert_eq!(node.metric("konsul_raft_fenced", ""), Ok(1.0));
 }
 
-fn member<'a>(answer: &'a CompareResponse, name: &str) -> &'a konsul_api::cluster::ComparedMember {
-    answer.members.iter().find(|member| member.name == name).unwrap()
+fn member<'a>(response: &'a CompareResponse, name: &str) -> &'a konsul_api::cluster::ComparedMember {
+    response.members.iter().find(|member| member.name == name).unwrap()
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn a_damaged_state_is_found_and_fenced_and_built_again() {
     );
 
     damage(follower);
-    let wrong = wait_until("the damaged node serves", || match marked(follower, "stale")? {
+    let wrong = wait_until("the damaged node serves", || match read_marker(follower, "stale")? {
         (200, text) => Ok(text),
         other => Err(format!("{other:?}")),
     });
@@ -90,16 +90,16 @@ fn a_damaged_state_is_found_and_fenced_and_built_again() {
         let seen = client.get("/v1/kv/marked?stale").unwrap().header("X-Consul-Index").unwrap().to_owned();
         std::thread::spawn(move || client.get(&format!("/v1/kv/marked?stale&index={seen}&wait=50s")).unwrap())
     };
-    wait_until("the query waits", || so(follower.metric("konsul_blocking_queries", "")? >= 1.0, "no query waits"));
+    wait_until("the query waits", || ensure(follower.metric("konsul_blocking_queries", "")? >= 1.0, "no query waits"));
 
     let found = compare(other);
     assert!(!found.same && found.agreed.is_some(), "{found:?}");
     for node in &cluster.nodes {
         let deviates = node.name == follower.name;
-        let told = member(&found, &node.name);
-        assert_eq!((told.fenced, told.digest != found.agreed), (deviates, deviates), "{found:?}");
+        let reported = member(&found, &node.name);
+        assert_eq!((reported.fenced, reported.digest != found.agreed), (deviates, deviates), "{found:?}");
     }
-    is_fenced(follower);
+    assert_fenced(follower);
     let waited = waiting.join().unwrap();
     assert_eq!(waited.status, 503, "who waited was shown what it holds: {waited}");
     follower.wait_log(&["fenced: at log index"]);
@@ -109,11 +109,11 @@ fn a_damaged_state_is_found_and_fenced_and_built_again() {
     wait_until("a row of the audit", || {
         let audit: Vec<AuditRow> = leader.get("/v1/cluster/audit").map_err(|error| error.to_string())?.json();
         let row = audit.iter().find(|row| row.event == "state.differs");
-        so(row.is_some_and(|row| row.what.contains(&follower.name)), format!("{audit:?}"))
+        ensure(row.is_some_and(|row| row.what.contains(&follower.name)), format!("{audit:?}"))
     });
     // The other nodes continue, and the leader does not hand over to the fenced node.
     put(other, "after", "written");
-    assert_eq!(marked(other, "consistent"), Ok((200, MARKER.to_owned())));
+    assert_eq!(read_marker(other, "consistent"), Ok((200, MARKER.to_owned())));
     let reply = leader.client().request("PUT", "/v1/cluster/transfer-leadership", b"").unwrap();
     assert_eq!(reply.status, 200, "{reply}");
     assert_eq!(cluster.leader_among(&[leader, other]), cluster.position(&other.name));
@@ -122,31 +122,31 @@ fn a_damaged_state_is_found_and_fenced_and_built_again() {
     follower.terminate();
     follower.start();
     wait_until("it is fenced from the start", || {
-        let (status, text) = marked(follower, "stale")?;
-        so(status == 503 && text.contains("fenced"), format!("{status} {text}"))
+        let (status, text) = read_marker(follower, "stale")?;
+        ensure(status == 503 && text.contains("fenced"), format!("{status} {text}"))
     });
     wait_until("the leader compares again", || {
         let logs = leader.log_text() + &other.log_text();
-        so(logs.matches("the states of the members differ").count() >= 2, "only the first comparison")
+        ensure(logs.matches("the states of the members differ").count() >= 2, "only the first comparison")
     });
-    is_fenced(follower);
+    assert_fenced(follower);
     follower.terminate();
     std::fs::remove_dir_all(&follower.state_dir).unwrap();
     follower.start();
     cluster.wait_healthy();
     follower.wait_log(&["the fence was removed"]);
-    assert_eq!(marked(follower, "stale"), Ok((200, MARKER.to_owned())));
+    assert_eq!(read_marker(follower, "stale"), Ok((200, MARKER.to_owned())));
     assert_eq!(follower.metric("konsul_raft_fenced", ""), Ok(0.0));
     assert!(compare(follower).same);
     cluster.assert_digests_equal();
 }
 
 #[test]
-fn a_leader_whose_state_is_damaged_finds_that_out_by_itself_and_gives_way() {
+fn a_leader_detects_its_damaged_state_and_steps_down() {
     let cluster = start(3, "compare_interval = \"1s\"");
     for node in &cluster.nodes {
         wait_until("states are compared by themselves", || {
-            so(node.metric("konsul_raft_state_digest_index", "")? > 0.0, "no digest was taken")
+            ensure(node.metric("konsul_raft_state_digest_index", "")? > 0.0, "no digest was taken")
         });
     }
     // Comparisons are disabled until the damaged node has become the leader.
@@ -165,20 +165,20 @@ fn a_leader_whose_state_is_damaged_finds_that_out_by_itself_and_gives_way() {
     let others: Vec<&Node> = cluster.nodes.iter().filter(|node| node.name != damaged.name).collect();
     let found = compare(others[0]);
     assert!(member(&found, &damaged.name).fenced, "{found:?}");
-    is_fenced(damaged);
+    assert_fenced(damaged);
     wait_until("another node leads", || {
         let status = others[0].status()?;
         let leader = status.leader.map(|leader| leader.name);
-        so(leader.as_ref().is_some_and(|name| *name != damaged.name), format!("{leader:?}"))
+        ensure(leader.as_ref().is_some_and(|name| *name != damaged.name), format!("{leader:?}"))
     });
-    let mut client = Http::with_timeout(others[0].http, SHORT);
+    let mut client = Http::with_timeout(others[0].http, SHORT_TIMEOUT);
     wait_until("writes go on", || match client.put("after", "", b"v") {
         Ok(reply) if reply.is_true() => Ok(()),
         Ok(reply) => Err(reply.to_string()),
         Err(error) => Err(error.to_string()),
     });
     for node in others {
-        assert_eq!(marked(node, "consistent"), Ok((200, MARKER.to_owned())));
+        assert_eq!(read_marker(node, "consistent"), Ok((200, MARKER.to_owned())));
     }
 }
 
@@ -189,14 +189,14 @@ fn two_members_that_differ_are_both_reported_as_disputed() {
     cluster.wait_healthy();
     let server = format!("http://{}", cluster.nodes[0].http);
     let output = Command::new(konsulctl()).args(["--server", &server, "cluster", "compare"]).output().unwrap();
-    let said = String::from_utf8(output.stdout).unwrap();
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("the correct state is unknown") && said.matches("disputed").count() == 2, "{said}");
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(output.status.code(), Some(1), "{text}");
+    assert!(text.contains("the correct state is unknown") && text.matches("disputed").count() == 2, "{text}");
     let leader = &cluster.nodes[cluster.leader()];
     leader.wait_log(&["no majority has the same"]);
     assert_eq!(leader.metric("konsul_raft_state_digest_mismatch_total", ""), Ok(1.0));
     for node in &cluster.nodes {
         assert_eq!(node.metric("konsul_raft_fenced", ""), Ok(0.0));
-        assert_eq!(marked(node, "consistent").unwrap().0, 200, "to fence one of two is a guess");
+        assert_eq!(read_marker(node, "consistent").unwrap().0, 200, "to fence one of two is a guess");
     }
 }

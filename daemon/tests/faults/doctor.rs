@@ -11,7 +11,7 @@ use std::process::{Command, Output};
 use tempfile::TempDir;
 
 /// An address on which nothing listens.
-const NOBODY: &str = "http://127.0.0.1:1";
+const UNREACHABLE_URL: &str = "http://127.0.0.1:1";
 
 struct Report {
     code: Option<i32>,
@@ -28,7 +28,7 @@ impl Report {
 
     /// Returns the finding with this check, verdict and text. Unless the verdict is ok, it must have a remedy.
     #[track_caller]
-    fn has(&self, check: &str, verdict: &str, found: &str) {
+    fn assert_finding(&self, check: &str, verdict: &str, found: &str) {
         let is = |finding: &&Value| {
             let text = finding["found"].as_str().unwrap();
             finding["check"] == check && finding["verdict"] == verdict && text.contains(found)
@@ -52,11 +52,11 @@ fn doctor(server: &str, config: &Path) -> Command {
 fn examine(dir: &TempDir, config: &str) -> Report {
     let file = dir.path().join("konsul.toml");
     std::fs::write(&file, config).unwrap();
-    Report::of(&doctor(NOBODY, &file).output().unwrap())
+    Report::of(&doctor(UNREACHABLE_URL, &file).output().unwrap())
 }
 
 /// Returns a valid configuration with its data in `dir` and free ports.
-fn sound(dir: &TempDir) -> String {
+fn valid_config(dir: &TempDir) -> String {
     format!(
         "[node]\nname = \"n1\"\n[storage]\ndata_dir = \"{}\"\n[http]\nlisten = [\"{}\"]\n[peer]\nlisten = \"{}\"\n",
         dir.path().join("data").display(),
@@ -69,18 +69,18 @@ fn sound(dir: &TempDir) -> String {
 fn the_doctor_finds_a_configuration_that_is_wrong() {
     let dir = tempfile::tempdir().unwrap();
     let report = examine(&dir, "[http]\nlisten_on = [\"127.0.0.1:8500\"]\n");
-    report.has("configuration", "problem", "unknown key `http.listen_on`");
-    report.has("configuration", "problem", "konsul.toml:2");
+    report.assert_finding("configuration", "problem", "unknown key `http.listen_on`");
+    report.assert_finding("configuration", "problem", "konsul.toml:2");
 }
 
 #[test]
-fn the_doctor_is_content_before_the_installation_if_there_is_nothing_to_find() {
+fn the_doctor_passes_on_a_healthy_host_before_the_installation() {
     let dir = tempfile::tempdir().unwrap();
-    let report = examine(&dir, &sound(&dir));
+    let report = examine(&dir, &valid_config(&dir));
     for check in ["configuration", "free space", "port", "names"] {
-        report.has(check, "ok", "");
+        report.assert_finding(check, "ok", "");
     }
-    report.has("cluster", "unknown", "cannot reach");
+    report.assert_finding("cluster", "unknown", "cannot reach");
 }
 
 #[test]
@@ -90,10 +90,10 @@ fn the_doctor_waits_only_once_for_a_server_that_does_not_answer() {
     let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let server = format!("http://{}", socket.local_addr().unwrap());
     let file = dir.path().join("konsul.toml");
-    std::fs::write(&file, sound(&dir)).unwrap();
+    std::fs::write(&file, valid_config(&dir)).unwrap();
     // A server that the command line does not name is first asked whether it is Consul.
     let report = Report::of(&doctor(&server, &file).args(["--timeout", "1s", "--server", &server]).output().unwrap());
-    report.has("cluster", "unknown", "did not answer");
+    report.assert_finding("cluster", "unknown", "did not answer");
     socket.set_nonblocking(true).unwrap();
     let connections = std::iter::from_fn(|| socket.accept().ok()).count();
     assert_eq!(connections, 1);
@@ -102,14 +102,14 @@ fn the_doctor_waits_only_once_for_a_server_that_does_not_answer() {
 #[test]
 fn the_doctor_finds_data_that_would_not_survive_a_power_cut() {
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
-    examine(&dir, &sound(&dir)).has("file system", "problem", "tmpfs");
+    examine(&dir, &valid_config(&dir)).assert_finding("file system", "problem", "tmpfs");
 }
 
 #[test]
-fn the_doctor_finds_a_disk_with_less_room_than_the_reserve() {
+fn the_doctor_finds_a_disk_with_less_space_than_the_reserve() {
     let dir = tempfile::tempdir().unwrap();
-    let config = sound(&dir).replace("[storage]\n", "[storage]\nfree_reserve = \"1TiB\"\n");
-    examine(&dir, &config).has("free space", "problem", "refuses writes");
+    let config = valid_config(&dir).replace("[storage]\n", "[storage]\nfree_reserve = \"1TiB\"\n");
+    examine(&dir, &config).assert_finding("free space", "problem", "refuses writes");
 }
 
 #[test]
@@ -119,18 +119,18 @@ fn the_doctor_finds_a_port_that_is_taken() {
     let address = taken.local_addr().unwrap();
     let config = format!("[http]\nlisten = [\"{address}\"]\n");
     let own = std::fs::read_to_string("/proc/self/comm").unwrap();
-    examine(&dir, &config).has("port", "problem", &format!("{address} is in use by {}", own.trim()));
+    examine(&dir, &config).assert_finding("port", "problem", &format!("{address} is in use by {}", own.trim()));
 }
 
 #[test]
-fn the_doctor_finds_a_name_that_means_nothing() {
+fn the_doctor_finds_a_name_that_does_not_resolve() {
     let dir = tempfile::tempdir().unwrap();
-    let config = format!("{}[discovery]\nseeds = [\"nowhere.invalid:8300\"]\n", sound(&dir));
-    examine(&dir, &config).has("names", "problem", "nowhere.invalid:8300 (discovery.seeds)");
+    let config = format!("{}[discovery]\nseeds = [\"nowhere.invalid:8300\"]\n", valid_config(&dir));
+    examine(&dir, &config).assert_finding("names", "problem", "nowhere.invalid:8300 (discovery.seeds)");
 }
 
 #[test]
-fn the_doctor_finds_a_certificate_that_ends_soon() {
+fn the_doctor_finds_a_certificate_that_expires_soon() {
     let dir = tempfile::tempdir().unwrap();
     let pki = dir.path().join("pki");
     for line in ["tls ca", "tls node --name n1 --days 2 --san 127.0.0.1"] {
@@ -139,10 +139,11 @@ fn the_doctor_finds_a_certificate_that_ends_soon() {
     }
     let file = |name: &str| pki.join(name).display().to_string();
     let (cert, key, ca) = (file("n1.pem"), file("n1-key.pem"), file("ca.pem"));
-    let config = format!("{}[tls]\ncert_file = \"{cert}\"\nkey_file = \"{key}\"\nca_file = \"{ca}\"\n", sound(&dir));
+    let config =
+        format!("{}[tls]\ncert_file = \"{cert}\"\nkey_file = \"{key}\"\nca_file = \"{ca}\"\n", valid_config(&dir));
     let report = examine(&dir, &config);
-    report.has("certificate", "warning", "n1.pem is valid for ");
-    report.has("certificate", "ok", "ca.pem");
+    report.assert_finding("certificate", "warning", "n1.pem is valid for ");
+    report.assert_finding("certificate", "ok", "ca.pem");
 }
 
 /// A control group whose processes may write to this file system only 5 times per second. Removed when dropped.
@@ -179,7 +180,7 @@ impl Drop for Mounted {
 
 #[test]
 fn the_doctor_finds_a_disk_on_which_a_flush_takes_long() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         return skip(&why);
     }
     if !Path::new("/sys/fs/cgroup/blkio").is_dir() {
@@ -192,11 +193,11 @@ fn the_doctor_finds_a_disk_on_which_a_flush_takes_long() {
     let _mounted = Mounted(data.clone());
     let throttle = Throttle::on(&data);
     let file = dir.path().join("konsul.toml");
-    std::fs::write(&file, sound(&dir)).unwrap();
+    std::fs::write(&file, valid_config(&dir)).unwrap();
     let mut command = Command::new("sh");
     command.args(["-c", "echo $$ >\"$1/cgroup.procs\"; shift; exec \"$@\"", "sh"]).arg(&throttle.0).arg(konsulctl());
-    command.env("KONSUL_HTTP_ADDR", NOBODY).args(["doctor", "--json", "--config"]).arg(&file);
-    Report::of(&command.output().unwrap()).has("flush", "problem", "a flush takes");
+    command.env("KONSUL_HTTP_ADDR", UNREACHABLE_URL).args(["doctor", "--json", "--config"]).arg(&file);
+    Report::of(&command.output().unwrap()).assert_finding("flush", "problem", "a flush takes");
 }
 
 #[test]
@@ -211,22 +212,22 @@ fn the_doctor_finds_the_problems_of_a_running_cluster() {
     let well = ask();
     assert_eq!(well.code, Some(0), "{:#?}", well.findings);
     for (check, found) in [("quorum", "3 voters, of which 1 may fail"), ("versions", "n1, n2, n3"), ("clocks", "")] {
-        well.has(check, "ok", found);
+        well.assert_finding(check, "ok", found);
     }
     // The node has not applied this address yet.
     let changed = cluster.dir.join("changed.toml");
     let https = format!("\n[https]\nlisten = [\"{}\"]\n", own_address());
     std::fs::write(&changed, std::fs::read_to_string(&config).unwrap() + &https).unwrap();
-    Report::of(&doctor(&server, &changed).output().unwrap()).has("port", "warning", "does not listen there");
+    Report::of(&doctor(&server, &changed).output().unwrap()).assert_finding("port", "warning", "does not listen there");
     // A process that was started by a test has no sandbox.
-    well.has("sandbox", "warning", "it may use every system call");
+    well.assert_finding("sandbox", "warning", "it may use every system call");
 
     let pid =
         Command::new("pgrep").arg("--full").arg(format!("konsuld --config {}", config.display())).output().unwrap();
     let pid = String::from_utf8(pid.stdout).unwrap();
     let limited = Command::new("prlimit").args(["--nofile=1000:1000", "--pid", pid.trim()]).status().unwrap();
     assert!(limited.success());
-    ask().has("open files", "problem", "may open 1000 files");
+    ask().assert_finding("open files", "problem", "may open 1000 files");
 
     // An upgrade installed another program.
     let dir = tempfile::tempdir().unwrap();
@@ -240,13 +241,13 @@ fn the_doctor_finds_the_problems_of_a_running_cluster() {
     std::fs::set_permissions(&daemon, std::fs::Permissions::from_mode(0o755)).unwrap();
     let mut command = Command::new(&upgraded);
     command.env("KONSUL_HTTP_ADDR", &server).args(["doctor", "--json", "--config"]).arg(&config);
-    Report::of(&command.output().unwrap()).has("versions", "warning", "but 99.0.0 is installed here");
+    Report::of(&command.output().unwrap()).assert_finding("versions", "warning", "but 99.0.0 is installed here");
 
     // This clock is an hour ahead of the nodes.
     let mut command = Command::new("faketime");
     command.args(["-f", "+1h"]).arg(konsulctl()).env("KONSUL_HTTP_ADDR", &server);
     command.args(["doctor", "--json", "--config"]).arg(&config);
-    Report::of(&command.output().unwrap()).has("clocks", "problem", "differ by 3");
+    Report::of(&command.output().unwrap()).assert_finding("clocks", "problem", "differ by 3");
 
     cluster.nodes[cluster.followers()[0]].kill9();
     wait_until("the doctor finds that no further node may fail", || {
@@ -254,5 +255,5 @@ fn the_doctor_finds_the_problems_of_a_running_cluster() {
         let quorum = report.findings.iter().find(|finding| finding["check"] == "quorum").unwrap().clone();
         if quorum["verdict"] == "problem" { Ok(()) } else { Err(quorum.to_string()) }
     });
-    ask().has("quorum", "problem", "the next failure stops the cluster");
+    ask().assert_finding("quorum", "problem", "the next failure stops the cluster");
 }

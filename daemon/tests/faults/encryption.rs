@@ -1,22 +1,22 @@
 //! A cluster with unencrypted connections becomes encrypted when its nodes restart one after the other.
 
-use crate::support::wait::so;
-use crate::support::workload::Written;
+use crate::support::wait::ensure;
+use crate::support::workload::WriteRecord;
 use crate::support::{Cluster, Options, Outcome, Writers, check_writes, wait_until};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 /// Returns the encryption of the leader's connections to the other nodes, from the leader's status.
-fn protection(cluster: &Cluster) -> Result<Vec<String>, String> {
+fn peer_encryption(cluster: &Cluster) -> Result<Vec<String>, String> {
     let status = cluster.nodes[cluster.leader()].status()?;
     let others = status.members.iter().filter(|member| member.id != status.node.id);
     others.map(|member| member.encryption.clone().ok_or_else(|| format!("no connection to {}", member.name))).collect()
 }
 
-fn wait_protection(cluster: &Cluster, wanted: &str) {
+fn wait_encryption(cluster: &Cluster, wanted: &str) {
     wait_until(&format!("all connections of the leader are protected by {wanted:?}"), || {
-        let found = protection(cluster)?;
-        so(found.len() == 2 && found.iter().all(|encryption| encryption == wanted), format!("{found:?}"))
+        let found = peer_encryption(cluster)?;
+        ensure(found.len() == 2 && found.iter().all(|encryption| encryption == wanted), format!("{found:?}"))
     });
 }
 
@@ -33,39 +33,39 @@ fn restart_with(cluster: &Cluster, from: &str, to: &str, between: impl Fn(&Clust
 
 /// Returns the failed requests: those that a node received and did not perform. Requests to a stopped node do not count, because the client
 /// continues with the next node.
-fn failed(written: &[Written]) -> Vec<String> {
-    let failed = |w: &&Written| w.outcome != Outcome::Acknowledged && !w.answer.starts_with("not sent");
-    written.iter().filter(failed).map(|w| format!("{}: {}", w.key, w.answer)).collect()
+fn failed(written: &[WriteRecord]) -> Vec<String> {
+    let failed = |w: &&WriteRecord| w.outcome != Outcome::Acknowledged && !w.response.starts_with("not sent");
+    written.iter().filter(failed).map(|w| format!("{}: {}", w.key, w.response)).collect()
 }
 
 /// Returns whether the node answers a client without encryption.
-fn speaks_in_the_clear(address: SocketAddr) -> bool {
+fn accepts_plaintext(address: SocketAddr) -> bool {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(std::time::Duration::from_secs(30))).unwrap();
     // The length of a short frame, with which an unencrypted member begins.
     stream.write_all(&[0, 0, 0, 1, 0]).unwrap();
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // A reset is a refusal as well.
-    let _end = stream.read_to_end(&mut answer);
+    let _end = stream.read_to_end(&mut response);
     // No response or a TLS alert is a refusal, because it is not a frame.
-    !(answer.is_empty() || answer[0] == 21)
+    !(response.is_empty() || response[0] == 21)
 }
 
 #[test]
 fn a_cluster_in_the_clear_becomes_encrypted_by_rolling_restarts_without_a_failed_request() {
     let cluster = Cluster::with(Options { nodes: 3, tls: "mode = \"off\"\n", ..Options::default() });
-    wait_protection(&cluster, "none");
+    wait_encryption(&cluster, "none");
     let storm = Writers::start(&cluster.addresses(), 4, "w");
     storm.wait_progress(100);
     restart_with(&cluster, "off", "permissive", |_| storm.wait_progress(20));
-    wait_protection(&cluster, "TLS 1.3");
+    wait_encryption(&cluster, "TLS 1.3");
     let rpc = |at: usize| SocketAddr::new(cluster.nodes[at].http.ip(), 8300);
     restart_with(&cluster, "permissive", "required", |cluster| {
         storm.wait_progress(20);
-        wait_protection(cluster, "TLS 1.3");
+        wait_encryption(cluster, "TLS 1.3");
     });
     for at in 0..3 {
-        assert!(!speaks_in_the_clear(rpc(at)), "{} requires encryption", cluster.nodes[at].name);
+        assert!(!accepts_plaintext(rpc(at)), "{} requires encryption", cluster.nodes[at].name);
     }
     storm.wait_progress(100);
     let written = storm.finish();

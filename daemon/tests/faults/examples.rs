@@ -1,6 +1,6 @@
 //! Runs the examples in the page of the API on a real cluster, and compares the responses with the OpenAPI document.
 
-use crate::support::cluster::Entry;
+use crate::support::cluster::Formation;
 use crate::support::{Cluster, Node, Options, konsulctl, wait_until};
 use serde_json::{Value, json};
 use std::process::Command;
@@ -8,7 +8,7 @@ use std::process::Command;
 const PAGE: &str = include_str!("../../docs/api.md");
 
 /// Routes that need a node without a cluster, or access control that is off.
-const OF_OTHER_CLUSTERS: [&str; 3] = ["POST /v1/cluster/init", "POST /v1/cluster/join", "PUT /v1/acl/bootstrap"];
+const SKIPPED_ROUTES: [&str; 3] = ["POST /v1/cluster/init", "POST /v1/cluster/join", "PUT /v1/acl/bootstrap"];
 
 /// Runs the commands of the page.
 struct Shell<'c> {
@@ -17,14 +17,14 @@ struct Shell<'c> {
     /// The secret of the first token.
     root: String,
     /// Texts in the responses of the page, such as ids, with those of the real responses. Later commands contain them.
-    names: Vec<(String, String)>,
+    substitutions: Vec<(String, String)>,
 }
 
 impl Shell<'_> {
     /// Returns the output of a command, which must succeed.
     fn run(&self, command: &str) -> Result<String, String> {
         let mut line = command.replace("localhost:8500", &self.node.http.to_string());
-        for (shown, real) in &self.names {
+        for (shown, real) in &self.substitutions {
             line = line.replace(shown, real);
         }
         let token =
@@ -36,22 +36,26 @@ impl Shell<'_> {
     }
 
     /// Records the texts that differ between the response of the page and the real one.
-    fn learn(&mut self, shown: &Value, real: &Value) {
+    fn record_substitutions(&mut self, shown: &Value, real: &Value) {
         match (shown, real) {
             (Value::String(shown), Value::String(real)) if shown != real && shown.len() >= 8 => {
-                self.names.push((shown.clone(), real.clone()));
+                self.substitutions.push((shown.clone(), real.clone()));
             }
-            (Value::Array(shown), Value::Array(real)) => shown.iter().zip(real).for_each(|(a, b)| self.learn(a, b)),
-            (Value::Object(shown), _) => shown.iter().for_each(|(name, value)| self.learn(value, &real[name.as_str()])),
+            (Value::Array(shown), Value::Array(real)) => {
+                shown.iter().zip(real).for_each(|(a, b)| self.record_substitutions(a, b))
+            }
+            (Value::Object(shown), _) => {
+                shown.iter().for_each(|(name, value)| self.record_substitutions(value, &real[name.as_str()]))
+            }
             _ => {}
         }
     }
 }
 
 /// Returns the first place where a value does not have this schema.
-fn difference(schema: &Value, value: &Value, place: &str) -> Option<String> {
+fn difference(schema: &Value, value: &Value, json_path: &str) -> Option<String> {
     if let Some(schemas) = schema["anyOf"].as_array() {
-        let all: Option<Vec<String>> = schemas.iter().map(|schema| difference(schema, value, place)).collect();
+        let all: Option<Vec<String>> = schemas.iter().map(|schema| difference(schema, value, json_path)).collect();
         return all.map(|all| all.join("; "));
     }
     let found = match value {
@@ -63,7 +67,7 @@ fn difference(schema: &Value, value: &Value, place: &str) -> Option<String> {
         Value::String(_) => "string",
         Value::Array(items) => {
             let mut items = items.iter().enumerate();
-            let wrong = items.find_map(|(at, item)| difference(&schema["items"], item, &format!("{place}[{at}]")));
+            let wrong = items.find_map(|(at, item)| difference(&schema["items"], item, &format!("{json_path}[{at}]")));
             if wrong.is_some() {
                 return wrong;
             }
@@ -73,16 +77,16 @@ fn difference(schema: &Value, value: &Value, place: &str) -> Option<String> {
             let required = schema["required"].as_array().into_iter().flatten();
             let mut missing = required.filter_map(Value::as_str).filter(|name| !members.contains_key(*name));
             if let Some(name) = missing.next() {
-                return Some(format!("{place}.{name} is missing"));
+                return Some(format!("{json_path}.{name} is missing"));
             }
             // The page shows some objects without their fields.
             let is_open = schema["properties"].as_object().is_some_and(serde_json::Map::is_empty);
             let of = |name: &str| schema["properties"].get(name).or_else(|| schema.get("additionalProperties"));
             let wrong = members.iter().filter(|_| !is_open).find_map(|(name, value)| {
-                let place = format!("{place}.{name}");
+                let json_path = format!("{json_path}.{name}");
                 of(name).map_or_else(
-                    || Some(format!("{place} is not in the page")),
-                    |schema| difference(schema, value, &place),
+                    || Some(format!("{json_path} is not in the page")),
+                    |schema| difference(schema, value, &json_path),
                 )
             });
             if wrong.is_some() {
@@ -91,58 +95,58 @@ fn difference(schema: &Value, value: &Value, place: &str) -> Option<String> {
             "object"
         }
     };
-    (schema["type"] != found).then(|| format!("{place} is {value}, and {} in the page", schema["type"]))
+    (schema["type"] != found).then(|| format!("{json_path} is {value}, and {} in the page", schema["type"]))
 }
 
 #[test]
-fn every_example_of_the_api_works_and_its_answer_has_the_members_of_the_page() {
-    let entry = Entry::Own("form = \"init\"".to_owned());
-    let cluster = Cluster::prepare(Options { nodes: 3, entry, ..Options::default() });
+fn every_api_example_works_and_its_response_has_the_documented_fields() {
+    let formation = Formation::Custom("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes: 3, formation, ..Options::default() });
     for node in &cluster.nodes {
         node.start();
-        node.wait_waiting();
+        node.wait_joinable();
     }
-    konsulctl::enter(&cluster.nodes);
+    konsulctl::form_and_join(&cluster.nodes);
     cluster.wait_healthy();
     let node = &cluster.nodes[0];
-    let root = konsulctl::done(node, "acl enable");
-    let mut shell = Shell { node, dir: tempfile::tempdir().unwrap(), root, names: Vec::new() };
+    let root = konsulctl::run_ok(node, "acl enable");
+    let mut shell = Shell { node, dir: tempfile::tempdir().unwrap(), root, substitutions: Vec::new() };
     let document: Value = serde_json::from_str(&shell.run("curl localhost:8500/v1/openapi.json").unwrap()).unwrap();
     for section in PAGE.split("\n### ").skip(1) {
         let (title, rest) = section.split_once('\n').unwrap();
         let Some((_, block)) = rest.split_once("```console\n$ ") else { continue };
-        if OF_OTHER_CLUSTERS.contains(&title) {
+        if SKIPPED_ROUTES.contains(&title) {
             continue;
         }
         let (method, path) = title.split_once(' ').unwrap();
         let content = &document["paths"][path][method.to_ascii_lowercase()]["responses"]["200"]["content"];
         for example in block.split("\n```").next().unwrap().replace("\\\n", "").split("\n$ ") {
             let (command, shown) = example.split_once('\n').unwrap_or((example, ""));
-            let mut answer = String::new();
+            let mut response = String::new();
             // The leader may be new, or a field not caught up yet.
-            wait_until(&format!("the example of {title} works"), || shell.run(command).map(|found| answer = found));
+            wait_until(&format!("the example of {title} works"), || shell.run(command).map(|found| response = found));
             let shown: String = shown.lines().filter_map(|line| line.split("  // ").next()).collect();
             let Ok(shown) = serde_json::from_str::<Value>(&shown) else {
-                assert_eq!(answer.is_empty(), shown.is_empty(), "{title}: {answer}");
+                assert_eq!(response.is_empty(), shown.is_empty(), "{title}: {response}");
                 continue;
             };
-            let real: Value = serde_json::from_str(&answer).unwrap_or_else(|e| panic!("{title}: {e}: {answer}"));
+            let real: Value = serde_json::from_str(&response).unwrap_or_else(|e| panic!("{title}: {e}: {response}"));
             let wrong = difference(&content["application/json"]["schema"], &real, "answer");
-            assert_eq!(wrong, None, "correct the example of {title} in docs/api.md: {answer}");
-            shell.learn(&shown, &real);
+            assert_eq!(wrong, None, "correct the example of {title} in docs/api.md: {response}");
+            shell.record_substitutions(&shown, &real);
         }
     }
 }
 
 #[test]
-fn an_example_without_a_member_or_with_another_type_is_found() {
+fn an_example_with_a_missing_field_or_another_type_is_detected() {
     let text = json!({ "type": "string", "nullable": true });
     let schema = json!({ "type": "object", "required": ["id"], "properties": {
         "id": { "type": "integer" },
         "tags": { "type": "array", "items": { "type": "string" } },
         "meta": { "type": "object", "additionalProperties": text },
     } });
-    let found = |answer: Value| difference(&schema, &answer, "answer").unwrap_or_default();
+    let found = |response: Value| difference(&schema, &response, "answer").unwrap_or_default();
     assert_eq!(found(json!({ "id": 7, "tags": ["v1"], "meta": { "rack": null } })), "");
     assert_eq!(found(json!({ "tags": [] })), "answer.id is missing");
     assert_eq!(found(json!({ "id": 7, "name": "web" })), "answer.name is not in the page");

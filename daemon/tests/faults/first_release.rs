@@ -5,7 +5,7 @@
 //! snapshot before the last ones, and was stopped with SIGTERM. Then:
 //! `tar --sort=name --owner=0 --group=0 --mtime=@0 -c data state | zstd -19`.
 
-use crate::support::cluster::Entry;
+use crate::support::cluster::Formation;
 use crate::support::{Cluster, Node, Options, konsulctl};
 use konsul_api::audit::AuditRow;
 use konsul_api::join_token::JoinTokenInfo;
@@ -42,8 +42,8 @@ fn check(node: &Node) {
 
 /// Prepares a node with this data directory.
 pub(crate) fn prepared() -> Cluster {
-    let entry = Entry::Own("form = \"init\"".to_owned());
-    let cluster = Cluster::prepare(Options { nodes: 1, entry, ..Options::default() });
+    let formation = Formation::Custom("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes: 1, formation, ..Options::default() });
     let home = cluster.nodes[0].data_dir.parent().unwrap();
     tar::Archive::new(zstd::Decoder::new(ARCHIVE).unwrap()).unpack(home).unwrap();
     cluster
@@ -66,7 +66,7 @@ fn a_node_of_the_first_release_keeps_everything_and_its_log_is_converted() {
         node.start();
         cluster.wait_healthy();
         check(node);
-        konsulctl::done(node, "upgrade finalize");
+        konsulctl::run_ok(node, "upgrade finalize");
         let made = node.client().request("PUT", "/v1/session/create", br#"{"NodeChecks":[]}"#).unwrap();
         assert_eq!(made.status, 200, "{made}");
     }

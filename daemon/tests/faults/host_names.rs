@@ -2,13 +2,13 @@
 
 use crate::support::agents::use_token_file;
 use crate::support::agents::{addresses, agents, join, register, servers, token_of, wait_ready, wait_status};
-use crate::support::ask;
-use crate::support::wait::so;
+use crate::support::send_as;
+use crate::support::wait::ensure;
 use crate::support::{Node, konsulctl, wait_until};
 use serde_json::{Value, json};
 
 /// An address of no host in these tests.
-const ELSEWHERE: &str = "10.0.0.5";
+const FOREIGN_ADDRESS: &str = "10.0.0.5";
 
 fn address_of(server: &Node, host: &str) -> Value {
     server.get(&format!("/v1/catalog/node/{host}")).unwrap().json::<Value>()["Node"]["Address"].take()
@@ -24,8 +24,8 @@ fn no_client_changes_the_identity_or_the_health_of_a_living_host_of_the_cluster(
         let name = &host.name;
         let address = address_of(server, name);
         let serf = json!({ "Node": name, "CheckID": "serfHealth", "Name": "x", "Status": "critical" });
-        let node = json!({ "Node": name, "Address": ELSEWHERE });
-        let with_check = json!({ "Node": name, "Address": ELSEWHERE, "Check": serf });
+        let node = json!({ "Node": name, "Address": FOREIGN_ADDRESS });
+        let with_check = json!({ "Node": name, "Address": FOREIGN_ADDRESS, "Check": serf });
         for (line, body, expected) in [
             ("PUT /v1/catalog/register", with_check, 409),
             ("PUT /v1/txn", json!([{ "Check": { "Verb": "set", "Check": serf } }]), 409),
@@ -36,7 +36,7 @@ fn no_client_changes_the_identity_or_the_health_of_a_living_host_of_the_cluster(
             ("PUT /v1/catalog/register", node.clone(), 200),
             ("PUT /v1/txn", json!([{ "Node": { "Verb": "set", "Node": node } }]), 200),
         ] {
-            let reply = ask(server, "", line, &body.to_string());
+            let reply = send_as(server, "", line, &body.to_string());
             assert_eq!(reply.status, expected, "{line} {body}: {reply}");
             assert_eq!(address_of(server, name), address, "{line} {body}");
         }
@@ -44,31 +44,31 @@ fn no_client_changes_the_identity_or_the_health_of_a_living_host_of_the_cluster(
     assert_eq!(server.get("/v1/health/service/db?passing").unwrap().json::<Vec<Value>>().len(), 2);
 
     // `consul force-leave` is for hosts that are gone, whichever host is asked.
-    let root = konsulctl::done(server, "acl enable --anonymous none");
-    for asked in [server, agent] {
-        let reply = ask(asked, &root, &format!("PUT /v1/agent/force-leave/{}", agent.name), "");
-        assert!(reply.status == 500 && reply.text().contains("is alive"), "{}: {reply}", asked.name);
+    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    for requested in [server, agent] {
+        let reply = send_as(requested, &root, &format!("PUT /v1/agent/force-leave/{}", agent.name), "");
+        assert!(reply.status == 500 && reply.text().contains("is alive"), "{}: {reply}", requested.name);
     }
     assert!(agent.is_running());
 }
 
 #[test]
-fn a_token_for_agents_takes_over_no_host_of_clients() {
+fn an_agent_token_cannot_take_over_an_external_node() {
     let cluster = servers(1, 1);
     let [server, host] = [&cluster.nodes[0], &cluster.spare[0]];
-    let service = json!({ "Node": host.name, "Address": ELSEWHERE, "Service": { "Service": "payments" } });
-    assert_eq!(ask(server, "", "PUT /v1/catalog/register", &service.to_string()).status, 200);
+    let service = json!({ "Node": host.name, "Address": FOREIGN_ADDRESS, "Service": { "Service": "payments" } });
+    assert_eq!(send_as(server, "", "PUT /v1/catalog/register", &service.to_string()).status, 200);
     let token = token_of(server);
     host.start();
-    host.wait_waiting();
-    let join = || ask(host, "", "POST /v1/cluster/join", &json!({ "token": token }).to_string());
+    host.wait_joinable();
+    let join = || send_as(host, "", "POST /v1/cluster/join", &json!({ "token": token }).to_string());
     let refused = join();
     assert!(refused.status == 409 && refused.text().contains("konsulctl nodes remove"), "{refused}");
-    assert_eq!(address_of(server, &host.name), ELSEWHERE);
-    assert_eq!(konsulctl::done(server, &format!("nodes remove {}", host.name)), format!("removed: {}", host.name));
+    assert_eq!(address_of(server, &host.name), FOREIGN_ADDRESS);
+    assert_eq!(konsulctl::run_ok(server, &format!("nodes remove {}", host.name)), format!("removed: {}", host.name));
     assert_eq!(join().status, 200);
     wait_status(server, host, "serfHealth", "passing");
-    assert_ne!(address_of(server, &host.name), ELSEWHERE);
+    assert_ne!(address_of(server, &host.name), FOREIGN_ADDRESS);
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn a_second_host_with_the_name_of_an_agent_does_not_take_over_while_that_one_res
     wait_status(server, first, "serfHealth", "passing");
     wait_until("the first host has its service", || {
         let found: Vec<Value> = server.get("/v1/health/service/db?passing").unwrap().json();
-        so(found.len() == 1, format!("{found:?}"))
+        ensure(found.len() == 1, format!("{found:?}"))
     });
 }
 
@@ -100,20 +100,20 @@ fn servers_and_agents_have_their_configured_address() {
     let wait_for = |host: &Node, address: &str| {
         wait_until(&format!("{} has {address}", host.name), || {
             let found = addresses(agent, &format!("{}.node.consul.", host.name))?;
-            so(found == [address], format!("{found:?}"))?;
+            ensure(found == [address], format!("{found:?}"))?;
             let own = host.get("/v1/agent/self").map_err(|error| error.to_string())?;
-            so(own.status == 200 && own.json::<Value>()["Member"]["Addr"] == address, own.to_string())
+            ensure(own.status == 200 && own.json::<Value>()["Member"]["Addr"] == address, own.to_string())
         });
     };
-    for (host, choice) in [(server, ELSEWHERE), (agent, "10.0.0.6")] {
+    for (host, choice) in [(server, FOREIGN_ADDRESS), (agent, "10.0.0.6")] {
         host.terminate();
         host.replace_in_config("[node]\n", &format!("[node]\naddress = \"{choice}\"\n"));
         host.start();
         wait_ready(host);
     }
-    wait_for(server, ELSEWHERE);
+    wait_for(server, FOREIGN_ADDRESS);
     wait_for(agent, "10.0.0.6");
-    assert_eq!(ask(server, "", &format!("PUT /v1/agent/join/{}", server.http.ip()), "").status, 200);
+    assert_eq!(send_as(server, "", &format!("PUT /v1/agent/join/{}", server.http.ip()), "").status, 200);
 }
 
 #[test]
@@ -126,6 +126,6 @@ fn the_name_that_a_server_advertises_is_resolved() {
     wait_ready(server);
     wait_until("the catalog has an IP address", || {
         let address = address_of(server, &server.name);
-        so(address == "127.0.0.1", address.to_string())
+        ensure(address == "127.0.0.1", address.to_string())
     });
 }

@@ -1,11 +1,11 @@
 //! The API over TLS: accepted certificates and clients. Renewing the certificate fails no request.
 
 use crate::old_tls::tls_1_1_hello;
-use crate::support::cluster::Entry;
+use crate::support::cluster::Formation;
 use crate::support::ctl::konsulctl as program;
 use crate::support::konsulctl;
 use crate::support::own_address;
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Options, wait_until};
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -15,32 +15,32 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A node that has formed its own cluster, with its HTTPS port.
-struct Served {
+struct HttpsNode {
     cluster: Cluster,
     https: SocketAddr,
     /// The file with the exported CA.
     ca: PathBuf,
 }
 
-fn serve(cluster: &str) -> Served {
+fn serve(cluster: &str) -> HttpsNode {
     serve_with(cluster, "")
 }
 
 /// Starts a node with these lines in the section `https`.
-fn serve_with(cluster: &str, https: &str) -> Served {
+fn serve_with(cluster: &str, https: &str) -> HttpsNode {
     let address = own_address();
     let lines = format!("form = \"init\"\n{cluster}\n[https]\nlisten = [\"{address}\"]\n{https}\n");
-    let cluster = Cluster::prepare(Options { nodes: 1, entry: Entry::Own(lines), ..Options::default() });
+    let cluster = Cluster::prepare(Options { nodes: 1, formation: Formation::Custom(lines), ..Options::default() });
     cluster.nodes[0].start();
-    cluster.nodes[0].wait_waiting();
-    konsulctl::enter(&cluster.nodes);
+    cluster.nodes[0].wait_joinable();
+    konsulctl::form_and_join(&cluster.nodes);
     cluster.wait_healthy();
     let ca = cluster.dir.join("exported.pem");
-    std::fs::write(&ca, konsulctl::done(&cluster.nodes[0], "ca export")).unwrap();
-    Served { cluster, https: address, ca }
+    std::fs::write(&ca, konsulctl::run_ok(&cluster.nodes[0], "ca export")).unwrap();
+    HttpsNode { cluster, https: address, ca }
 }
 
-fn ask(server: &str, ca: Option<&Path>, line: &str) -> Output {
+fn run_ctl(server: &str, ca: Option<&Path>, line: &str) -> Output {
     let mut command = Command::new(program());
     command.args(["--server", server]).args(line.split(' ')).stdin(Stdio::null());
     command.env("KONSUL_CACERT", ca.unwrap_or_else(|| Path::new("")));
@@ -48,23 +48,23 @@ fn ask(server: &str, ca: Option<&Path>, line: &str) -> Output {
 }
 
 #[test]
-fn clients_believe_the_exported_authority_by_every_name_of_the_host_and_old_versions_are_refused() {
+fn the_exported_ca_verifies_every_host_name_and_old_tls_versions_are_refused() {
     let served = serve("");
     let port = served.https.port();
     for host in ["127.0.0.1", "localhost"] {
-        let put = ask(&format!("https://{host}:{port}"), Some(&served.ca), "kv put a b");
+        let put = run_ctl(&format!("https://{host}:{port}"), Some(&served.ca), "kv put a b");
         assert!(put.status.success(), "{host}: {}", String::from_utf8_lossy(&put.stderr));
     }
-    let stranger = ask(&format!("https://127.0.0.1:{port}"), None, "kv get a");
+    let stranger = run_ctl(&format!("https://127.0.0.1:{port}"), None, "kv get a");
     let why = String::from_utf8_lossy(&stranger.stderr).into_owned();
     assert!(!stranger.status.success() && why.contains("konsulctl ca export"), "{why}");
     let mut old = TcpStream::connect(served.https).unwrap();
     old.write_all(&tls_1_1_hello()).unwrap();
-    let mut answer = Vec::new();
-    old.read_to_end(&mut answer).unwrap();
-    assert!(answer.first().is_none_or(|kind| *kind == 21), "an alert, or nothing: {answer:?}");
+    let mut response = Vec::new();
+    old.read_to_end(&mut response).unwrap();
+    assert!(response.first().is_none_or(|kind| *kind == 21), "an alert, or nothing: {response:?}");
     // A client without TLS gets no response.
-    let plain = ask(&format!("http://127.0.0.1:{port}"), None, "kv get a");
+    let plain = run_ctl(&format!("http://127.0.0.1:{port}"), None, "kv get a");
     assert!(!plain.status.success());
     drop(served.cluster);
 }
@@ -80,23 +80,23 @@ fn a_renewed_certificate_fails_no_request() {
         .map(|number| {
             let (server, ca, stop) = (server.clone(), served.ca.clone(), stop.clone());
             std::thread::spawn(move || {
-                let mut asked = 0;
+                let mut requested = 0;
                 while !stop.load(Ordering::Relaxed) {
-                    let put = ask(&server, Some(&ca), &format!("kv put {number} {asked}"));
+                    let put = run_ctl(&server, Some(&ca), &format!("kv put {number} {requested}"));
                     assert!(put.status.success(), "{}", String::from_utf8_lossy(&put.stderr));
-                    asked += 1;
+                    requested += 1;
                 }
-                asked
+                requested
             })
         })
         .collect();
     wait_until("the certificate was renewed", || {
         let renewed = renewals();
-        so(renewed > before, renewed.to_string())
+        ensure(renewed > before, renewed.to_string())
     });
     stop.store(true, Ordering::Relaxed);
-    let asked: u32 = clients.into_iter().map(|client| client.join().unwrap()).sum();
-    assert!(asked > 0, "no request");
+    let requested: u32 = clients.into_iter().map(|client| client.join().unwrap()).sum();
+    assert!(requested > 0, "no request");
 }
 
 /// Sends a request with Python, which uses another TLS implementation.
@@ -116,8 +116,8 @@ fn a_port_for_signed_tokens_serves_nothing_else() {
     let address = own_address();
     let served = serve_with("", &format!("issuer_listen = [\"{address}\"]"));
     let node = &served.cluster.nodes[0];
-    konsulctl::done(node, "tenant create acme --issuer https://id.example.net/t/acme");
-    let secret = konsulctl::done(node, "client create web --tenant acme --audience orders");
+    konsulctl::run_ok(node, "tenant create acme --issuer https://id.example.net/t/acme");
+    let secret = konsulctl::run_ok(node, "client create web --tenant acme --audience orders");
     let at = |path: &str, form: &str| fetch(&format!("https://{address}{path}"), &served.ca, form);
     assert!(at("/t/acme/jwks.json", "").starts_with("200 {\"keys\""));
     let form = format!("grant_type=client_credentials&client_id=web&client_secret={secret}");

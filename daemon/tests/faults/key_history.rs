@@ -1,20 +1,20 @@
 //! The history of keys names the client of each change, whichever host received its request.
 
 use crate::support::agents::agents;
-use crate::support::ask;
+use crate::support::send_as;
 use crate::support::{Cluster, Node, konsulctl};
 use serde_json::{Value, json};
 
-const COLOR: &str = "GET /v1/cluster/history/app/color";
+const HISTORY_REQUEST: &str = "GET /v1/cluster/history/app/color";
 
 fn put(host: &Node, token: &str, value: &str) {
-    let reply = ask(host, token, "PUT /v1/kv/app/color", value);
+    let reply = send_as(host, token, "PUT /v1/kv/app/color", value);
     assert_eq!((reply.status, reply.text().as_str()), (200, "true"), "{}", host.name);
 }
 
 /// Returns the changes of a key, newest first.
 fn changes(host: &Node, token: &str) -> Vec<Value> {
-    let reply = ask(host, token, COLOR, "");
+    let reply = send_as(host, token, HISTORY_REQUEST, "");
     assert_eq!(reply.status, 200, "{reply}");
     let history: Value = reply.json();
     assert_eq!(history["enabled"], true, "{history}");
@@ -35,8 +35,8 @@ fn a_change_names_the_token_the_user_or_the_host_that_received_it_and_can_be_und
     let expected = [agent, follower, leader].map(|host| json!({ "kind": "node", "id": host.name, "name": host.name }));
     assert_eq!(writers, expected.iter().collect::<Vec<_>>());
 
-    let root = konsulctl::done(leader, "acl enable --anonymous none");
-    let made = ask(
+    let root = konsulctl::run_ok(leader, "acl enable --anonymous none");
+    let made = send_as(
         leader,
         &root,
         "PUT /v1/acl/token",
@@ -48,47 +48,48 @@ fn a_change_names_the_token_the_user_or_the_host_that_received_it_and_can_be_und
     assert_eq!(newest["writer"], json!({ "kind": "token", "id": made["AccessorID"], "name": "deploy" }));
     assert_eq!(newest["old"]["value"], "Mw==");
     for host in [follower, agent] {
-        for line in [COLOR, "DELETE /v1/cluster/history/app/color", "DELETE /v1/cluster/history/app/?recurse"] {
-            assert_eq!(ask(host, "", line, "").status, 403, "{line} on {}", host.name);
+        for line in [HISTORY_REQUEST, "DELETE /v1/cluster/history/app/color", "DELETE /v1/cluster/history/app/?recurse"]
+        {
+            assert_eq!(send_as(host, "", line, "").status, 403, "{line} on {}", host.name);
         }
     }
 
-    konsulctl::done(follower, "kv undo app/color --yes");
-    assert_eq!(ask(agent, &root, "GET /v1/kv/app/color?raw", "").text(), "3");
+    konsulctl::run_ok(follower, "kv undo app/color --yes");
+    assert_eq!(send_as(agent, &root, "GET /v1/kv/app/color?raw", "").text(), "3");
     assert_eq!(changes(leader, &root)[0]["writer"]["kind"], "user");
-    konsulctl::done(leader, "kv delete app/ --recurse");
-    konsulctl::done(follower, "kv undo app/ --recurse --yes");
-    assert_eq!(ask(agent, &root, "GET /v1/kv/app/color?raw", "").text(), "3");
-    konsulctl::done(leader, "acl disable");
+    konsulctl::run_ok(leader, "kv delete app/ --recurse");
+    konsulctl::run_ok(follower, "kv undo app/ --recurse --yes");
+    assert_eq!(send_as(agent, &root, "GET /v1/kv/app/color?raw", "").text(), "3");
+    konsulctl::run_ok(leader, "acl disable");
     cluster.assert_digests_equal();
 }
 
 #[test]
-fn a_second_undo_is_refused_and_a_new_folder_is_restored_whole() {
+fn a_second_undo_is_refused_and_a_new_prefix_is_restored_completely() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    konsulctl::done(node, "kv put app/color blue");
+    konsulctl::run_ok(node, "kv put app/color blue");
     // A client of the port is another author than an administrator, so the changes do not count as one.
     put(node, "", "mistake");
-    konsulctl::done(node, "kv undo app/color --yes");
-    let refusal = konsulctl::failed(node, "kv undo app/color --yes");
+    konsulctl::run_ok(node, "kv undo app/color --yes");
+    let refusal = konsulctl::run_failing(node, "kv undo app/color --yes");
     assert!(refusal.contains("already restored") && refusal.contains("--to"), "{refusal}");
-    assert_eq!(konsulctl::done(node, "kv get app/color"), "blue");
+    assert_eq!(konsulctl::run_ok(node, "kv get app/color"), "blue");
     let undo = changes(node, "")[0]["index"].clone();
-    konsulctl::done(node, &format!("kv undo app/color --yes --to {undo}"));
-    assert_eq!(konsulctl::done(node, "kv get app/color"), "mistake");
+    konsulctl::run_ok(node, &format!("kv undo app/color --yes --to {undo}"));
+    assert_eq!(konsulctl::run_ok(node, "kv get app/color"), "mistake");
 
     let names = ["app/color", "app/font", "app/size"];
-    names.iter().for_each(|name| drop(konsulctl::done(node, &format!("kv put {name} new"))));
-    konsulctl::done(node, "kv delete app/ --recurse");
-    let back = konsulctl::done(node, "kv undo app/ --recurse --yes");
+    names.iter().for_each(|name| drop(konsulctl::run_ok(node, &format!("kv put {name} new"))));
+    konsulctl::run_ok(node, "kv delete app/ --recurse");
+    let back = konsulctl::run_ok(node, "kv undo app/ --recurse --yes");
     assert!(back.starts_with("restored 3 keys, deleted by the change of "), "{back}");
-    assert!(konsulctl::failed(node, "kv undo app/ --recurse --yes").contains("nothing was restored"));
+    assert!(konsulctl::run_failing(node, "kv undo app/ --recurse --yes").contains("nothing was restored"));
 
-    konsulctl::done(node, "kv forget app/ --recurse --always");
-    let why = konsulctl::failed(node, "kv forget app/size --always=false");
+    konsulctl::run_ok(node, "kv forget app/ --recurse --always");
+    let why = konsulctl::run_failing(node, "kv forget app/size --always=false");
     assert!(why.contains("a client excluded \"app/\""), "{why}");
-    konsulctl::done(node, "kv forget --all --always=false");
-    assert_eq!(ask(node, "", "GET /v1/cluster/history/app/?recurse", "").json::<Value>()["enabled"], true);
-    assert!(konsulctl::failed(node, "kv forget app/colour").contains("no change of app/colour"));
+    konsulctl::run_ok(node, "kv forget --all --always=false");
+    assert_eq!(send_as(node, "", "GET /v1/cluster/history/app/?recurse", "").json::<Value>()["enabled"], true);
+    assert!(konsulctl::run_failing(node, "kv forget app/colour").contains("no change of app/colour"));
 }

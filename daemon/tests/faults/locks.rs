@@ -1,7 +1,7 @@
 //! Locks while nodes are killed, paused, isolated and have wrong clocks. Clients that renew their sessions in time never hold a lock at the
 //! same time. The fencing token stops a client that does not know yet that it lost the lock.
 
-use crate::support::wait::{so, wait_beyond};
+use crate::support::wait::{ensure, wait_with_extra};
 use crate::support::{Cluster, Http, Node, Options, Timing, net, skip, wait_until};
 use konsul_api::session::{SessionCreated, SessionPage};
 use konsul_api::txn::TxnResponse;
@@ -32,9 +32,9 @@ struct Resource {
     writes: u64,
     refused: u64,
     /// The session that may assume that it holds the lock, and until when.
-    believer: Option<(String, Instant)>,
+    presumed_holder: Option<(String, Instant)>,
     /// Violations of the lock's guarantees.
-    wrong: Vec<String>,
+    violations: Vec<String>,
 }
 
 impl Resource {
@@ -50,104 +50,106 @@ impl Resource {
     }
 
     /// Records that a client got the lock, and assumes until `until` that its session lives.
-    fn taken(&mut self, session: &str, token: u64, until: Instant) {
+    fn record_acquire(&mut self, session: &str, token: u64, until: Instant) {
         // A client that failed to release its lock still holds it with the same token.
         if token < self.token || (token == self.token && session != self.session) {
-            self.wrong.push(format!("{session} got token {token} after {}", self.token));
+            self.violations.push(format!("{session} got token {token} after {}", self.token));
         }
         (self.token, self.session) = (token, session.to_owned());
-        if let Some((other, until)) = self.believer.take().filter(|(other, _)| other != session)
+        if let Some((other, until)) = self.presumed_holder.take().filter(|(other, _)| other != session)
             && until > Instant::now()
         {
-            self.wrong
+            self.violations
                 .push(format!("{session} got the lock while {other} held it for another {:?}", until - Instant::now()));
         }
-        self.believer = Some((session.to_owned(), until));
+        self.presumed_holder = Some((session.to_owned(), until));
     }
 
-    fn trusts(&mut self, session: &str, until: Instant) {
-        if let Some((believer, old)) = &mut self.believer
+    fn record_renewal(&mut self, session: &str, until: Instant) {
+        if let Some((believer, old)) = &mut self.presumed_holder
             && believer == session
         {
             *old = until;
         }
     }
 
-    fn gives_back(&mut self, session: &str) {
-        self.believer.take_if(|(believer, _)| believer == session);
+    fn record_release(&mut self, session: &str) {
+        self.presumed_holder.take_if(|(believer, _)| believer == session);
     }
 }
 
 /// A client with one session at a time, which tries the next node after a failure.
 struct Client {
     nodes: Vec<Http>,
-    at: usize,
+    node_index: usize,
     session: String,
     /// The time when the last successful renewal was sent.
     renewed: Instant,
 }
 
 impl Client {
-    fn new(nodes: &[SocketAddr], at: usize) -> Client {
+    fn new(nodes: &[SocketAddr], node_index: usize) -> Client {
         let nodes = nodes.iter().map(|node| Http::with_timeout(*node, Duration::from_secs(2))).collect();
-        Client { nodes, at, session: String::new(), renewed: Instant::now() }
+        Client { nodes, node_index, session: String::new(), renewed: Instant::now() }
     }
 
     /// Sends a request, and returns status and body. After a failure, the next request goes to another node.
-    fn ask(&mut self, path: &str, body: &[u8]) -> Option<(u16, Vec<u8>)> {
-        let at = self.at % self.nodes.len();
+    fn send(&mut self, path: &str, body: &[u8]) -> Option<(u16, Vec<u8>)> {
+        let at = self.node_index % self.nodes.len();
         match self.nodes[at].request("PUT", path, body) {
             Ok(reply) if reply.status != 500 && reply.status != 503 && reply.status != 504 => {
                 Some((reply.status, reply.body))
             }
             Ok(_) | Err(_) => {
-                self.at += 1;
+                self.node_index += 1;
                 std::thread::sleep(Duration::from_millis(20));
                 None
             }
         }
     }
 
-    fn until(&self) -> Instant {
+    fn session_deadline(&self) -> Instant {
         self.renewed + TTL
     }
 
     /// Creates or renews the session if necessary, and returns whether it lives, as far as the client can know.
     fn is_alive(&mut self) -> bool {
         let sent = Instant::now();
-        if self.session.is_empty() || sent > self.until() {
+        if self.session.is_empty() || sent > self.session_deadline() {
             let wanted = json!({ "TTL": "10s", "NodeChecks": [], "LockDelay": format!("{LOCK_DELAY:?}") });
-            let Some((200, body)) = self.ask("/v1/session/create", wanted.to_string().as_bytes()) else { return false };
+            let Some((200, body)) = self.send("/v1/session/create", wanted.to_string().as_bytes()) else {
+                return false;
+            };
             self.session = serde_json::from_slice::<SessionCreated>(&body).unwrap().id;
             self.renewed = sent;
             return true;
         }
         if sent > self.renewed + TTL / 10 {
-            match self.ask(&format!("/v1/session/renew/{}", self.session), b"") {
+            match self.send(&format!("/v1/session/renew/{}", self.session), b"") {
                 Some((200, _)) => self.renewed = sent,
                 Some(_) => self.session.clear(),
                 None => {}
             }
         }
-        !self.session.is_empty() && Instant::now() < self.until()
+        !self.session.is_empty() && Instant::now() < self.session_deadline()
     }
 
     /// Ends the session, and retries until that succeeds.
     fn end(&mut self, stop: &AtomicBool) {
         let path = format!("/v1/session/destroy/{}", self.session);
-        while self.ask(&path, b"").is_none() && !stop.load(Ordering::Relaxed) {}
+        while self.send(&path, b"").is_none() && !stop.load(Ordering::Relaxed) {}
         self.session.clear();
     }
 
     /// Tries to get the lock, and returns its fencing token.
     fn lock(&mut self) -> Option<u64> {
         let lock = json!([{ "KV": { "Verb": "lock", "Key": KEY, "Session": self.session } }]);
-        let (status, body) = self.ask("/v1/txn", lock.to_string().as_bytes())?;
+        let (status, body) = self.send("/v1/txn", lock.to_string().as_bytes())?;
         if status == 409 && String::from_utf8_lossy(&body).contains("invalid session") {
             self.session.clear();
         }
-        let answer: TxnResponse = serde_json::from_slice(&body).ok()?;
-        Some(answer.results?.first()?.kv.lock_index)
+        let response: TxnResponse = serde_json::from_slice(&body).ok()?;
+        Some(response.results?.first()?.kv.lock_index)
     }
 }
 
@@ -163,26 +165,26 @@ fn use_lock(nodes: &[SocketAddr], number: usize, resource: &Mutex<Resource>, sto
             continue;
         };
         let session = client.session.clone();
-        if Instant::now() >= client.until() {
+        if Instant::now() >= client.session_deadline() {
             // The response came too late: the session may have expired.
             continue;
         }
-        resource.lock().unwrap().taken(&session, token, client.until());
+        resource.lock().unwrap().record_acquire(&session, token, client.session_deadline());
         for _ in 0..5 {
             if !client.is_alive() || client.session != session {
                 break;
             }
             let mut resource = resource.lock().unwrap();
-            resource.trusts(&session, client.until());
+            resource.record_renewal(&session, client.session_deadline());
             if !resource.write(token) {
-                resource.wrong.push(format!("{session} renews in time, and its token {token} is old"));
+                resource.violations.push(format!("{session} renews in time, and its token {token} is old"));
             }
             drop(resource);
             std::thread::sleep(Duration::from_millis(20));
         }
         // From here on, the client no longer assumes that it holds the lock, whatever the outcome of the request.
-        resource.lock().unwrap().gives_back(&session);
-        if client.session == session && client.ask(&format!("/v1/kv/{KEY}?release={session}"), b"").is_none() {
+        resource.lock().unwrap().record_release(&session);
+        if client.session == session && client.send(&format!("/v1/kv/{KEY}?release={session}"), b"").is_none() {
             // A delayed release could remove a later lock of the same session, so the session is ended.
             client.end(stop);
         }
@@ -203,11 +205,11 @@ fn hang(nodes: &[SocketAddr], resource: &Mutex<Resource>, stop: &AtomicBool) -> 
             return false;
         }
     };
-    resource.lock().unwrap().taken(&client.session, token, client.until());
+    resource.lock().unwrap().record_acquire(&client.session, token, client.session_deadline());
     let began = Instant::now();
-    wait_beyond(TTL * 2, "another client gets the lock of one that hangs", || {
+    wait_with_extra(TTL * 2, "another client gets the lock of one that hangs", || {
         let found = resource.lock().unwrap().token;
-        so(found > token, format!("the last token is {found}, its own {token}"))
+        ensure(found > token, format!("the last token is {found}, its own {token}"))
     });
     assert!(began.elapsed() >= TTL, "the session ended after {:?}", began.elapsed());
     !resource.lock().unwrap().write(token)
@@ -229,7 +231,7 @@ fn with_wrong_clock(cluster: &Cluster) -> Option<std::path::PathBuf> {
 }
 
 /// Causes one fault of the leader, and repairs it.
-fn trouble(cluster: &Cluster, round: usize) {
+fn inject_fault(cluster: &Cluster, round: usize) {
     let leader = cluster.leader();
     let node = &cluster.nodes[leader];
     let others: Vec<&Node> = cluster.nodes.iter().filter(|other| other.name != node.name).collect();
@@ -269,7 +271,7 @@ fn trouble(cluster: &Cluster, round: usize) {
 
 #[test]
 fn clients_that_renew_never_hold_one_lock_together_and_an_old_holder_is_fenced() {
-    let net = net::missing();
+    let net = net::skip_reason();
     if let Some(why) = &net {
         skip(&format!("the rounds with partitions: {why}"));
     }
@@ -285,9 +287,9 @@ fn clients_that_renew_never_hold_one_lock_together_and_an_old_holder_is_fenced()
     let clients: Vec<JoinHandle<()>> = (0..CLIENTS).map(spawn).collect();
     let progress = |more: u64| {
         let before = turns.load(Ordering::Relaxed);
-        wait_beyond(TTL * 2, "the lock changes hands", || {
+        wait_with_extra(TTL * 2, "the lock changes hands", || {
             let now = turns.load(Ordering::Relaxed) - before;
-            so(now >= more, format!("{now} times"))
+            ensure(now >= more, format!("{now} times"))
         });
     };
     progress(10);
@@ -296,7 +298,7 @@ fn clients_that_renew_never_hold_one_lock_together_and_an_old_holder_is_fenced()
         std::thread::spawn(move || hang(&nodes, &resource, &stop))
     };
     for round in 0..rounds {
-        trouble(&cluster, round);
+        inject_fault(&cluster, round);
         progress(5);
     }
     assert!(hanging.join().unwrap(), "the old token of a client that had hung was accepted");
@@ -307,15 +309,15 @@ fn clients_that_renew_never_hold_one_lock_together_and_an_old_holder_is_fenced()
         "{rounds} faults, {} writes, {} refused, last token {}",
         resource.writes, resource.refused, resource.token
     );
-    assert!(resource.wrong.is_empty(), "{}", resource.wrong.join("\n"));
+    assert!(resource.violations.is_empty(), "{}", resource.violations.join("\n"));
     cluster.assert_digests_equal();
 }
 
 #[test]
-fn a_session_lasts_twice_its_ttl_and_in_full_again_after_a_change_of_leader() {
+fn a_session_lasts_twice_its_ttl_and_a_leader_change_restarts_the_timer() {
     let cluster = Cluster::start(3);
     let mut client = Client::new(&cluster.addresses(), 0);
-    wait_until("a session", || so(client.is_alive(), "none yet"));
+    wait_until("a session", || ensure(client.is_alive(), "none yet"));
     let created = client.renewed;
     let id = client.session.clone();
     let left = |node: &Node| {
@@ -335,10 +337,10 @@ fn a_session_lasts_twice_its_ttl_and_in_full_again_after_a_change_of_leader() {
     let again = wait_until("the time that is left at the new leader", || left(others[0]));
     // The new leader started after the old one was killed. One second allows for reading both clocks one after the other.
     assert!(again + killed.elapsed() + Duration::from_secs(1) > TTL * 2, "{again:?} are left");
-    let ended = wait_beyond(TTL * 2, "the session ends", || {
+    let ended = wait_with_extra(TTL * 2, "the session ends", || {
         let now = Instant::now();
         let reply = others[0].get(&format!("/v1/session/info/{id}")).map_err(|e| e.to_string())?;
-        so(reply.status == 200 && reply.body == b"[]", reply.to_string())?;
+        ensure(reply.status == 200 && reply.body == b"[]", reply.to_string())?;
         Ok(now)
     });
     assert!(ended - created > TTL * 2 + Duration::from_secs(2), "it ended {:?} after its creation", ended - created);

@@ -3,10 +3,10 @@
 //! They form two groups. Each group has a network namespace, and so one address, like hosts behind NAT. Servers limit the connections of
 //! agents by their keys.
 
-use crate::support::cluster::Entry;
-use crate::support::entered;
+use crate::support::cluster::Formation;
+use crate::support::joined_cluster;
 use crate::support::net::{self, Net};
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, konsulctl, mount, skip, wait_until};
 use futures_util::future::join_all;
 use konsuld::clock::Clock;
@@ -36,19 +36,19 @@ const AGENTS: &str = "KONSUL_TEST_AGENTS";
 const AGENTS_PER_CORE: usize = 500;
 const AGENTS_MAX: usize = 2_000;
 /// On a busy machine, the servers need more time for their heartbeats. A comparison of their data would write to the log.
-const RAFT: &str = "compare_interval = \"0s\"";
+const RAFT_CONFIG: &str = "compare_interval = \"0s\"";
 /// All agents of a group join from one address, which may try 60 times per minute by default.
 const CLUSTER: &str = "join_rate = 0";
 /// Time limit for joining, with space for an unoptimised build.
-const JOINED_WITHIN: Duration = Duration::from_secs(300);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// The log does not grow any more if it has not grown for this time.
-const QUIET: Duration = Duration::from_secs(5);
-const IDLE: Duration = Duration::from_secs(60);
-const OUTAGE: Duration = Duration::from_secs(30);
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
+const IDLE_DURATION: Duration = Duration::from_secs(60);
+const OUTAGE_DURATION: Duration = Duration::from_secs(30);
 /// Pause before a request for a long list, because the servers need the processor for the agents.
-const PAUSE: Duration = Duration::from_millis(100);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 /// One of this many agents has a session.
-const SESSION_EVERY: usize = 20;
+const AGENTS_PER_SESSION: usize = 20;
 
 /// Agents that share a network namespace.
 struct Group {
@@ -76,7 +76,7 @@ impl Group {
 
     /// Returns the agents that have a session.
     fn with_session(&self) -> BTreeSet<String> {
-        self.names.iter().step_by(SESSION_EVERY).cloned().collect()
+        self.names.iter().step_by(AGENTS_PER_SESSION).cloned().collect()
     }
 }
 
@@ -93,7 +93,7 @@ async fn start(name: &str, token: &Token, dir: &Path) {
             }
         }
     });
-    let joined = timeout(JOINED_WITHIN, joining).await;
+    let joined = timeout(JOIN_TIMEOUT, joining).await;
     let identity = joined.unwrap_or_else(|_elapsed| panic!("{name} has not joined in time"));
     let tls = AgentTls::new(&identity.key_pem, name).unwrap();
     let upstream = Upstream::new(
@@ -137,9 +137,9 @@ fn raise_file_limit(agents: u32) {
 
 /// Returns the hosts in a list of checks or sessions.
 fn hosts(server: &Node, path: &str) -> Result<BTreeSet<String>, String> {
-    thread::sleep(PAUSE);
+    thread::sleep(REQUEST_INTERVAL);
     let reply = server.client().get(path).map_err(|error| error.to_string())?;
-    so(reply.status == 200, reply.to_string())?;
+    ensure(reply.status == 200, reply.to_string())?;
     let rows: Vec<Value> = reply.json();
     Ok(rows.iter().map(|row| row["Node"].as_str().unwrap().to_owned()).collect())
 }
@@ -155,17 +155,17 @@ fn last_index(leader: &Node) -> Result<u64, String> {
 fn wait_silent(leader: &Node, expected: u32) {
     wait_until(&format!("the leader misses {expected} agents"), || {
         let silent = leader.metric("konsul_agents_silent", "")?;
-        so(silent == f64::from(expected), silent.to_string())
+        ensure(silent == f64::from(expected), silent.to_string())
     });
 }
 
 /// Lets all agents join at the same time, and waits until the catalog has them. A tenth of them is in the first group.
 fn join(cluster: &Cluster, leader: &Node, agents: u32) -> [Group; 2] {
-    let token = Token::parse(&konsulctl::done(leader, "cluster generate-token --role agent")).unwrap();
+    let token = Token::parse(&konsulctl::run_ok(leader, "cluster generate-token --role agent")).unwrap();
     // In memory, because real agents do not share a disk.
     let dir = cluster.dir.join("agents");
     fs::create_dir(&dir).unwrap();
-    mount::small(&dir);
+    mount::small_tmpfs(&dir);
     let names = |range: Range<u32>| range.map(|n| format!("a{n}")).collect::<BTreeSet<String>>();
     let groups = [(4, names(0..agents / 10)), (5, names(agents / 10..agents))];
     let net = cluster.net();
@@ -180,7 +180,7 @@ fn join(cluster: &Cluster, leader: &Node, agents: u32) -> [Group; 2] {
     wait_until("all agents are passing in the catalog", || {
         let passing = hosts(leader, "/v1/health/state/passing")?;
         let missing = groups.iter().flat_map(|group| &group.names).filter(|name| !passing.contains(*name)).count();
-        so(missing == 0, format!("{missing} are missing"))
+        ensure(missing == 0, format!("{missing} are missing"))
     });
     println!(
         "{agents} agents joined in {joined:.1} s, and were in the catalog after {:.1} s",
@@ -202,13 +202,13 @@ fn create_sessions(leader: &Node, hosts: &BTreeSet<String>) {
 fn stay_idle(cluster: &Cluster, leader: &Node, agents: u32, alone: &[Usage]) {
     let index = wait_until("the log does not grow any more", || {
         let before = last_index(leader)?;
-        thread::sleep(QUIET);
+        thread::sleep(QUIET_PERIOD);
         let after = last_index(leader)?;
-        so(before == after, format!("it grew from {before} to {after}"))?;
+        ensure(before == after, format!("it grew from {before} to {after}"))?;
         Ok(after)
     });
     let before = Usage::of_all(cluster);
-    thread::sleep(IDLE);
+    thread::sleep(IDLE_DURATION);
     let after = Usage::of_all(cluster);
     assert_eq!(last_index(leader).unwrap(), index, "idle agents wrote to the log");
     let mut all = Duration::ZERO;
@@ -225,7 +225,7 @@ fn stay_idle(cluster: &Cluster, leader: &Node, agents: u32, alone: &[Usage]) {
             spent.as_secs_f64()
         );
     }
-    let share = all.as_secs_f64() / IDLE.as_secs_f64() * 100.0;
+    let share = all.as_secs_f64() / IDLE_DURATION.as_secs_f64() * 100.0;
     println!("all servers: {:.1} % of a core for 1,000 idle agents", share * 1_000.0 / f64::from(agents));
 }
 
@@ -237,7 +237,7 @@ fn cut_off_all(cluster: &Cluster, leader: &Node, agents: u32, groups: &[Group; 2
     let began = Instant::now();
     cluster.net().isolate(&groups.each_ref().map(|group| group.node));
     wait_silent(leader, agents);
-    thread::sleep(OUTAGE.saturating_sub(began.elapsed()));
+    thread::sleep(OUTAGE_DURATION.saturating_sub(began.elapsed()));
     cluster.net().heal();
     let healed = Instant::now();
     wait_silent(leader, 0);
@@ -259,7 +259,7 @@ fn cut_off_some(cluster: &Cluster, leader: &Node, [some, others]: &[Group; 2]) {
     wait_until("all agents of the group are critical", || {
         let critical = critical(leader)?;
         assert!(critical.is_subset(&some.names), "{critical:?} are critical, and not only agents of the group");
-        so(critical == some.names, format!("{} are critical", critical.len()))
+        ensure(critical == some.names, format!("{} are critical", critical.len()))
     });
     let lost = began.elapsed();
     assert_eq!(hosts(leader, "/v1/session/list").unwrap(), others.with_session());
@@ -268,7 +268,7 @@ fn cut_off_some(cluster: &Cluster, leader: &Node, [some, others]: &[Group; 2]) {
     let [half, all] = [some.names.len() / 2, 0].map(|left| {
         wait_until(&format!("at most {left} agents are critical"), || {
             let critical = critical(leader)?.len();
-            so(critical <= left, format!("{critical} are critical"))
+            ensure(critical <= left, format!("{critical} are critical"))
         });
         healed.elapsed()
     });
@@ -280,15 +280,16 @@ fn cut_off_some(cluster: &Cluster, leader: &Node, [some, others]: &[Group; 2]) {
 #[test]
 #[ignore = "takes minutes and the whole machine; scripts/test agents runs it"]
 fn thousands_of_idle_agents_write_nothing_and_only_an_outage_of_few_makes_them_critical() {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
     let cores = thread::available_parallelism().unwrap().get();
     let default = u32::try_from((cores * AGENTS_PER_CORE).min(AGENTS_MAX)).unwrap();
     let agents: u32 = std::env::var(AGENTS).map_or(default, |count| count.parse().unwrap());
     raise_file_limit(agents);
-    let entry = Entry::Own(CLUSTER.to_owned());
-    let cluster = entered(Options { nodes: 3, spare: 2, net: true, raft: RAFT, entry, ..Options::default() });
+    let formation = Formation::Custom(CLUSTER.to_owned());
+    let cluster =
+        joined_cluster(Options { nodes: 3, spare: 2, net: true, raft: RAFT_CONFIG, formation, ..Options::default() });
     let leader = &cluster.nodes[cluster.leader()];
     let alone = Usage::of_all(&cluster);
     let groups = join(&cluster, leader, agents);

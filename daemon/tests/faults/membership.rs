@@ -3,8 +3,8 @@
 
 use crate::pause::{NONE, Shared, StopsClients, client};
 use crate::support::members::{call, member, wait_audited, wait_members};
-use crate::support::node::own_program;
-use crate::support::wait::so;
+use crate::support::node::own_binary;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, Reply, Writers, check_writes, wait_until};
 use bytes::Bytes;
 use konsul_api::cluster::{ClusterStatus, ErrorResponse, MembershipResponse};
@@ -18,24 +18,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 /// Exit code of a removed node. A restart would not help.
-const REMOVED: Option<i32> = Some(3);
+const EXIT_REMOVED: Option<i32> = Some(3);
 /// Exit code of a node under a service manager that has left the cluster as it was asked to.
-const LEFT: Option<i32> = Some(4);
+const EXIT_LEFT: Option<i32> = Some(4);
 
 /// Requests a change of the membership.
-pub(crate) fn ask(node: &Node, what: &str, body: &str) -> Reply {
+pub(crate) fn request_change(node: &Node, what: &str, body: &str) -> Reply {
     node.client().request("POST", &format!("/v1/cluster/{what}"), body.as_bytes()).unwrap()
 }
 
-fn done(reply: &Reply) -> MembershipResponse {
+fn expect_ok(reply: &Reply) -> MembershipResponse {
     assert_eq!(reply.status, 200, "{reply}");
     reply.json()
 }
 
-fn why(reply: &Reply, status: u16) -> String {
+fn error_text(reply: &Reply, status: u16) -> String {
     assert_eq!(reply.status, status, "{reply}");
-    let answer: ErrorResponse = reply.json();
-    answer.error
+    let response: ErrorResponse = reply.json();
+    response.error
 }
 
 /// Connects to `to` with the id, the name and the certificate of `node`.
@@ -47,9 +47,9 @@ fn call_as(cluster: &Cluster, node: &Node, id: u64, to: &Node) -> Result<Bytes, 
 }
 
 /// Returns a program that runs konsuld as if a service manager had started it.
-fn served(cluster: &Cluster) -> PathBuf {
+fn service_wrapper(cluster: &Cluster) -> PathBuf {
     let program = cluster.dir.join("served");
-    let script = format!("#!/bin/sh\nNOTIFY_SOCKET=/nowhere exec {} \"$@\"\n", own_program().display());
+    let script = format!("#!/bin/sh\nNOTIFY_SOCKET=/nowhere exec {} \"$@\"\n", own_binary().display());
     fs::write(&program, script).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     program
@@ -57,10 +57,10 @@ fn served(cluster: &Cluster) -> PathBuf {
 
 /// Checks that the node stops by itself and logs the reason, also after a restart.
 fn assert_ends_as_removed(node: &Node) {
-    assert_eq!(node.ended().code(), REMOVED, "{}", node.name);
+    assert_eq!(node.wait_exit().code(), EXIT_REMOVED, "{}", node.name);
     node.wait_log(&["was removed from the cluster and stops"]);
     node.start();
-    assert_eq!(node.ended().code(), REMOVED, "{} was started again", node.name);
+    assert_eq!(node.wait_exit().code(), EXIT_REMOVED, "{} was started again", node.name);
 }
 
 #[test]
@@ -79,16 +79,16 @@ fn a_leader_leaves_under_load_and_no_request_fails() {
         let before = shared.done.load(Ordering::SeqCst);
         wait_until(&format!("{more} more requests"), || {
             let now = shared.done.load(Ordering::SeqCst) - before;
-            so(now >= more, format!("{now} more"))
+            ensure(now >= more, format!("{now} more"))
         });
     };
     progress(100);
     // From now on, the node may close its connections, as in a restart.
     shared.restarting.store(leader, Ordering::SeqCst);
-    let answer = done(&ask(&cluster.nodes[leader], "leave", ""));
-    assert_eq!((answer.name.as_str(), answer.voters), (cluster.nodes[leader].name.as_str(), 4));
+    let response = expect_ok(&request_change(&cluster.nodes[leader], "leave", ""));
+    assert_eq!((response.name.as_str(), response.voters), (cluster.nodes[leader].name.as_str(), 4));
     progress(100);
-    assert_eq!(cluster.nodes[leader].ended().code(), REMOVED);
+    assert_eq!(cluster.nodes[leader].wait_exit().code(), EXIT_REMOVED);
     progress(100);
     shared.stop.store(true, Ordering::SeqCst);
     let results: Vec<_> = clients.into_iter().map(|client| client.join().unwrap()).collect();
@@ -107,22 +107,25 @@ fn a_node_that_is_removed_while_it_runs_stops_by_itself_and_stays_so() {
     let gone = &cluster.nodes[cluster.followers()[0]];
     let other = &cluster.nodes[cluster.followers()[1]];
     let id = gone.status().unwrap().node.id;
-    let answer = done(&ask(other, "remove", &format!("{{\"node\":\"{}\"}}", gone.name)));
+    let response = expect_ok(&request_change(other, "remove", &format!("{{\"node\":\"{}\"}}", gone.name)));
     assert_eq!(
-        (answer.id, answer.done, answer.already, answer.voters, answer.failure_tolerance),
+        (response.id, response.done, response.already, response.voters, response.failure_tolerance),
         (id, true, false, 4, 1)
     );
     assert_ends_as_removed(gone);
     // The id remains known as removed, but the name no longer belongs to a member.
-    assert!(done(&ask(other, "remove", &format!("{{\"node\":\"{id}\"}}"))).already);
-    assert!(why(&ask(other, "remove", &format!("{{\"node\":\"{}\"}}", gone.name)), 404).contains("no member"));
+    assert!(expect_ok(&request_change(other, "remove", &format!("{{\"node\":\"{id}\"}}"))).already);
+    assert!(
+        error_text(&request_change(other, "remove", &format!("{{\"node\":\"{}\"}}", gone.name)), 404)
+            .contains("no member")
+    );
     // With an empty data directory, it joins again under another id.
     gone.wipe();
     gone.start();
     wait_until("it votes again under another id", || {
         let status = other.status()?;
         let member = member(&status, &gone.name).ok_or("it is no member")?;
-        so(member.voter && member.id != id, format!("{member:?}"))
+        ensure(member.voter && member.id != id, format!("{member:?}"))
     });
     // The certificate admitted the node. The audit row informs operators, who can replace the CA to prevent that.
     let joined = wait_audited(other, "join", &[&gone.name, "by its certificate", "ok"]);
@@ -139,36 +142,36 @@ fn a_removal_that_would_stop_the_cluster_is_refused_and_one_that_weakens_it_need
     let (one, two) = (&cluster.nodes[cluster.followers()[0]], &cluster.nodes[cluster.followers()[1]]);
     let node = |node: &Node, force: bool| format!("{{\"node\":\"{}\",\"force\":{force}}}", node.name);
     for what in ["leave", "remove", "demote"] {
-        let why = why(&ask(one, what, &node(two, false)), 409);
+        let why = error_text(&request_change(one, what, &node(two, false)), 409);
         assert!(why.contains("2 voters would be left") && why.contains("--force"), "{what}: {why}");
     }
     // One node has just stopped, so the other one is needed.
     two.kill9();
-    let text = why(&ask(one, "remove", &node(one, true)), 409);
+    let text = error_text(&request_change(one, "remove", &node(one, true)), 409);
     assert!(text.contains("the cluster would stop"), "{text}");
-    let text = why(&ask(one, "demote", &node(one, true)), 409);
+    let text = error_text(&request_change(one, "demote", &node(one, true)), 409);
     assert!(text.contains("1 answers but 2 have to") && text.contains(&two.name), "{text}");
-    let text = why(&ask(one, "leave", &node(two, false)), 409);
+    let text = error_text(&request_change(one, "leave", &node(two, false)), 409);
     assert!(text.contains("does not answer") && text.contains("cluster remove"), "{text}");
     // The dead node can be removed, because the cluster survives no more failures with it than without it.
-    assert_eq!(done(&ask(one, "remove", &node(two, false))).voters, 2);
+    assert_eq!(expect_ok(&request_change(one, "remove", &node(two, false))).voters, 2);
     wait_members(&[one], 2, 0);
     // After it returns, it learns that it was removed, and stops.
     two.start();
     assert_ends_as_removed(two);
     // The service manager must not report a node as failed that was asked to leave. After a restart, the node learns that it was removed.
     one.terminate();
-    one.install(&served(&cluster));
+    one.install(&service_wrapper(&cluster));
     one.start();
     wait_members(&[one], 2, 0);
-    assert_eq!(done(&ask(one, "leave", "")).voters, 1);
-    assert_eq!(one.ended().code(), LEFT);
-    one.install(&own_program());
+    assert_eq!(expect_ok(&request_change(one, "leave", "")).voters, 1);
+    assert_eq!(one.wait_exit().code(), EXIT_LEFT);
+    one.install(&own_binary());
     one.start();
     assert_ends_as_removed(one);
     // The last voter cannot leave.
     let leader = &cluster.nodes[cluster.leader()];
-    let text = why(&ask(leader, "leave", "{\"force\":true}"), 409);
+    let text = error_text(&request_change(leader, "leave", "{\"force\":true}"), 409);
     assert!(text.contains("the only voter"), "{text}");
     assert!(leader.client().put("still", "", b"here").unwrap().is_true());
 }
@@ -180,11 +183,11 @@ fn a_voter_that_is_demoted_stays_a_learner_until_it_is_promoted() {
     let other = &cluster.nodes[cluster.followers()[0]];
     let body = format!("{{\"node\":\"{}\",\"force\":true}}", leader.name);
     // This node is the leader, so leadership moves first.
-    let answer = done(&ask(other, "demote", &body));
-    assert_eq!((answer.voters, answer.failure_tolerance, answer.already), (2, 0, false));
+    let response = expect_ok(&request_change(other, "demote", &body));
+    assert_eq!((response.voters, response.failure_tolerance, response.already), (2, 0, false));
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     wait_members(&all, 2, 1);
-    assert!(done(&ask(other, "demote", &body)).already);
+    assert!(expect_ok(&request_change(other, "demote", &body)).already);
     assert_ne!(other.status().unwrap().leader.unwrap().name, leader.name);
     // The learner is caught up and stable, but autopilot does not promote it, not even under another leader.
     assert!(leader.client().put("a", "", b"b").unwrap().is_true());
@@ -193,9 +196,9 @@ fn a_voter_that_is_demoted_stays_a_learner_until_it_is_promoted() {
         wait_members(&[other], 2, 1);
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
-    let answer = done(&ask(leader, "promote", &format!("{{\"node\":\"{}\"}}", leader.name)));
-    assert_eq!((answer.done, answer.voters, answer.pending), (true, 3, None));
-    assert!(done(&ask(leader, "promote", &format!("{{\"node\":\"{}\"}}", leader.name))).already);
+    let response = expect_ok(&request_change(leader, "promote", &format!("{{\"node\":\"{}\"}}", leader.name)));
+    assert_eq!((response.done, response.voters, response.pending), (true, 3, None));
+    assert!(expect_ok(&request_change(leader, "promote", &format!("{{\"node\":\"{}\"}}", leader.name))).already);
     cluster.wait_healthy();
     cluster.assert_digests_equal();
 }
@@ -214,7 +217,7 @@ fn a_node_that_moved_announces_its_address_and_keeps_its_id_and_vote() {
         let leader = &cluster.nodes[cluster.leader()];
         let status = leader.status()?;
         let member = member(&status, &cluster.nodes[at].name).ok_or("it is no member")?;
-        so(member.rpc.starts_with(&cluster.elsewhere(at + 1).to_string()), format!("{member:?}"))
+        ensure(member.rpc.starts_with(&cluster.other_address(at + 1).to_string()), format!("{member:?}"))
     });
     cluster.wait_moved();
     let after = cluster.wait_healthy();
@@ -247,7 +250,7 @@ fn two_nodes_that_moved_at_once_find_each_other_through_the_third() {
 }
 
 #[test]
-fn a_cluster_that_moved_as_a_whole_finds_itself() {
+fn a_cluster_reconnects_after_all_addresses_changed() {
     let mut cluster = Cluster::start(3);
     assert!(cluster.nodes[0].client().put("a", "", b"kept").unwrap().is_true());
     cluster.nodes.iter().for_each(Node::terminate);
@@ -273,7 +276,7 @@ fn a_node_that_was_removed_in_its_absence_learns_it_when_it_returns() {
     away.kill9();
     let leader = &cluster.nodes[cluster.leader()];
     let body = format!("{{\"node\":\"{}\"}}", away.name);
-    assert_eq!(done(&ask(leader, "remove", &body)).voters, 4);
+    assert_eq!(expect_ok(&request_change(leader, "remove", &body)).voters, 4);
     let others: Vec<&Node> = cluster.running().collect();
     wait_members(&others, 4, 0);
     // Every member refuses the removed node at once, even one that has restarted and does not remember the time of the removal.
@@ -294,12 +297,12 @@ fn a_node_that_was_removed_in_its_absence_learns_it_when_it_returns() {
 }
 
 #[test]
-fn a_copy_of_a_member_is_turned_away_and_the_member_keeps_its_seat() {
+fn a_clone_of_a_member_is_rejected_and_the_original_stays_a_member() {
     let cluster = Cluster::start(3);
     let member = &cluster.nodes[cluster.followers()[0]];
     member.terminate();
     // This is like cloning a virtual machine: the same data, key, name and configuration, but another address.
-    let copy = cluster.stranger(90, "");
+    let copy = cluster.extra_node(90, "");
     fs::create_dir(copy.data_dir.parent().unwrap()).unwrap();
     let copied = Command::new("cp").arg("-a").args([&member.data_dir, &copy.data_dir]).status().unwrap();
     assert!(copied.success());
@@ -312,7 +315,7 @@ fn a_copy_of_a_member_is_turned_away_and_the_member_keeps_its_seat() {
     let before = cluster.wait_healthy();
 
     copy.start();
-    assert_eq!(copy.ended().code(), REMOVED);
+    assert_eq!(copy.wait_exit().code(), EXIT_REMOVED);
     copy.wait_log(&["another process with the identity of node", &member.name]);
     let row = wait_audited(member, "member.duplicate", &[&member.name, &copy.http.ip().to_string(), "refused"]);
     assert!(row.outcome.contains(&member.http.ip().to_string()), "it names where the first one is: {row:?}");

@@ -1,20 +1,20 @@
 //! Nodes that join while clients send them requests continuously. They answer nothing before they have the state of their cluster.
 
-use crate::support::cluster::Entry;
+use crate::support::cluster::Formation;
 use crate::support::{Cluster, Node, Options, Reply, konsulctl};
 use konsul_api::join_token::JoinTokenResponse;
 use std::thread;
 
 /// Requests that a cluster with access control refuses without a token.
-const GUARDED: [&str; 3] = ["PUT /v1/kv/mine", "POST /v1/cluster/join-token", "GET /v1/cluster/archive"];
+const PROTECTED_REQUESTS: [&str; 3] = ["PUT /v1/kv/mine", "POST /v1/cluster/join-token", "GET /v1/cluster/archive"];
 
-fn ask(node: &Node, token: &str, line: &str, body: &str) -> Reply {
+fn send(node: &Node, token: &str, line: &str, body: &str) -> Reply {
     let (method, path) = line.split_once(' ').unwrap();
     let token = if token.is_empty() { String::new() } else { format!("X-Consul-Token: {token}\r\n") };
     node.client().request_with(method, path, &token, body.as_bytes()).unwrap()
 }
 
-fn done(reply: Reply) -> Reply {
+fn expect_ok(reply: Reply) -> Reply {
     assert_eq!(reply.status, 200, "{reply}");
     reply
 }
@@ -23,8 +23,8 @@ fn done(reply: Reply) -> Reply {
 /// the client to retry later.
 fn join(node: &Node, by: &Node, root: &str, lines: &[&str]) -> Vec<Reply> {
     node.start();
-    node.wait_waiting();
-    let token: JoinTokenResponse = done(ask(by, root, "POST /v1/cluster/join-token", "{}")).json();
+    node.wait_joinable();
+    let token: JoinTokenResponse = expect_ok(send(by, root, "POST /v1/cluster/join-token", "{}")).json();
     thread::scope(|scope| {
         let asking = lines.iter().map(|line| {
             let (method, path) = line.split_once(' ').unwrap();
@@ -40,7 +40,7 @@ fn join(node: &Node, by: &Node, root: &str, lines: &[&str]) -> Vec<Reply> {
             })
         });
         let asking: Vec<_> = asking.collect();
-        konsulctl::done(node, &format!("cluster join {}", token.token));
+        konsulctl::run_ok(node, &format!("cluster join {}", token.token));
         asking.into_iter().map(|client| client.join().unwrap()).collect()
     })
 }
@@ -48,20 +48,20 @@ fn join(node: &Node, by: &Node, root: &str, lines: &[&str]) -> Vec<Reply> {
 #[test]
 fn a_host_that_joins_answers_no_client_before_it_has_the_state() {
     let raft = "snapshot_entries = 20\nkeep_entries = 1";
-    let entry = Entry::Own("form = \"init\"".to_owned());
-    let cluster = Cluster::prepare(Options { nodes: 1, spare: 4, entry, raft, ..Options::default() });
+    let formation = Formation::Custom("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes: 1, spare: 4, formation, raft, ..Options::default() });
     let first = &cluster.nodes[0];
     first.start();
-    first.wait_waiting();
-    konsulctl::enter(&cluster.nodes);
+    first.wait_joinable();
+    konsulctl::form_and_join(&cluster.nodes);
     cluster.wait_healthy();
     let service = r#"{"Node":"db7","Address":"10.0.0.7","Service":{"Service":"pg","Port":5432}}"#;
-    done(ask(first, "", "PUT /v1/catalog/register", service));
+    expect_ok(send(first, "", "PUT /v1/catalog/register", service));
     for n in 0..40 {
         assert!(first.client().put(&format!("big/{n}"), "", &[b'v'; 100_000]).unwrap().is_true());
     }
     // After the snapshot, the log no longer contains these entries.
-    done(ask(first, "", "POST /v1/cluster/snapshot", ""));
+    expect_ok(send(first, "", "POST /v1/cluster/snapshot", ""));
 
     for node in &cluster.spare[..2] {
         let lists = ["GET /v1/catalog/service/pg?stale", "GET /v1/catalog/service/pg", "GET /v1/kv/big/1?stale&raw"];
@@ -70,9 +70,9 @@ fn a_host_that_joins_answers_no_client_before_it_has_the_state() {
             assert!(reply.status == 200 && is_whole, "{} answers {line}: {reply}", node.name);
         }
     }
-    let root = konsulctl::done(first, "acl enable --anonymous none");
+    let root = konsulctl::run_ok(first, "acl enable --anonymous none");
     for node in &cluster.spare[2..] {
-        for (line, reply) in GUARDED.iter().zip(join(node, first, &root, &GUARDED)) {
+        for (line, reply) in PROTECTED_REQUESTS.iter().zip(join(node, first, &root, &PROTECTED_REQUESTS)) {
             assert_eq!(reply.status, 403, "{} answers {line} without a token: {reply}", node.name);
         }
     }

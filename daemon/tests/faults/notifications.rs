@@ -2,8 +2,8 @@
 
 use crate::backup_jobs::{FOLLOW, Host, wait_problems};
 use crate::support::agents::register;
-use crate::support::ask;
-use crate::support::wait::so;
+use crate::support::send_as;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, ctl, konsulctl, wait_until};
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -17,11 +17,11 @@ use std::sync::{Arc, Mutex};
 /// Part of the address, which no log and no command line may contain.
 const SECRET: &str = "xyzzy-secret";
 /// How long a problem must last. A restart takes less.
-const AFTER: &str = "8s";
+const NOTIFY_DELAY: &str = "8s";
 
 /// A receiver of messages.
 struct Webhook {
-    at: SocketAddr,
+    address: SocketAddr,
     received: Arc<Mutex<Vec<Value>>>,
     is_up: Arc<AtomicBool>,
     refused: Arc<AtomicUsize>,
@@ -31,7 +31,7 @@ impl Webhook {
     fn start() -> Webhook {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let webhook = Webhook {
-            at: listener.local_addr().unwrap(),
+            address: listener.local_addr().unwrap(),
             received: Arc::default(),
             is_up: Arc::new(AtomicBool::new(true)),
             refused: Arc::default(),
@@ -58,8 +58,10 @@ impl Webhook {
 
     fn command(&self, node: &Node) -> Command {
         let mut command = Command::new(ctl::konsulctl());
-        command.args(["--server", &konsulctl::admin(node), "notify"]).stdin(Stdio::null());
-        command.env("KONSUL_NOTIFY_TO", format!("http://{}/hook/{SECRET}", self.at)).env("KONSUL_NOTIFY_AFTER", AFTER);
+        command.args(["--server", &konsulctl::admin_socket(node), "notify"]).stdin(Stdio::null());
+        command
+            .env("KONSUL_NOTIFY_TO", format!("http://{}/hook/{SECRET}", self.address))
+            .env("KONSUL_NOTIFY_AFTER", NOTIFY_DELAY);
         command
     }
 
@@ -83,7 +85,7 @@ impl Webhook {
         wait_until(&format!("{expected:?} is announced"), || {
             let mut announced = self.announced();
             announced.sort_unstable();
-            so(announced == expected, format!("{announced:?}"))
+            ensure(announced == expected, format!("{announced:?}"))
         });
         let received = std::mem::take(&mut *self.received.lock().unwrap());
         received.iter().map(|message| message["text"].as_str().unwrap()).collect::<Vec<_>>().join("\n")
@@ -124,7 +126,7 @@ impl Drop for Notifier {
 
 /// Reports the result of the check of a service, given by its id.
 fn report(host: &Node, service: &str, result: &str) {
-    let reply = ask(host, "", &format!("PUT /v1/agent/check/{result}/service:{service}"), "");
+    let reply = send_as(host, "", &format!("PUT /v1/agent/check/{result}/service:{service}"), "");
     assert_eq!(reply.status, 200, "{reply}");
 }
 
@@ -155,20 +157,20 @@ fn every_failure_and_its_end_are_announced_once() {
     webhook.is_up.store(false, Ordering::Relaxed);
     report(host, "web", "fail");
     wait_until("the webhook refuses a message", || {
-        so(webhook.refused.load(Ordering::Relaxed) > 1, "it was not asked twice")
+        ensure(webhook.refused.load(Ordering::Relaxed) > 1, "it was not asked twice")
     });
     report(host, "web", "pass");
     wait_until("two messages wait", || {
-        let record: Value = serde_json::from_str(&konsulctl::done(host, "kv get konsul/notifications")).unwrap();
-        so(record["queue"].as_array().is_some_and(|queue| queue.len() == 2), record.to_string())
+        let record: Value = serde_json::from_str(&konsulctl::run_ok(host, "kv get konsul/notifications")).unwrap();
+        ensure(record["queue"].as_array().is_some_and(|queue| queue.len() == 2), record.to_string())
     });
     webhook.is_up.store(true, Ordering::Relaxed);
     wait_until("both messages arrive in order", || {
         let announced = webhook.announced();
-        so(announced == ["failed service/web", "ended service/web"], format!("{announced:?}"))
+        ensure(announced == ["failed service/web", "ended service/web"], format!("{announced:?}"))
     });
     webhook.received.lock().unwrap().clear();
-    assert_eq!(ask(host, "", "PUT /v1/agent/service/deregister/web", "").status, 200);
+    assert_eq!(send_as(host, "", "PUT /v1/agent/service/deregister/web", "").status, 200);
 
     // The leader dies together with its host, and another host continues.
     let leader = cluster.leader();
@@ -196,25 +198,25 @@ fn every_failure_and_its_end_are_announced_once() {
 fn the_service_sends_a_test_message_and_announces_a_backup_destination_that_is_not_writable() {
     let cluster = Cluster::start(1);
     let (node, webhook) = (&cluster.nodes[0], Webhook::start());
-    let settings = format!("KONSUL_NOTIFY_TO=http://{}/hook\nKONSUL_NOTIFY_AFTER=1s", webhook.at);
+    let settings = format!("KONSUL_NOTIFY_TO=http://{}/hook\nKONSUL_NOTIFY_AFTER=1s", webhook.address);
     let host = Host::new(&cluster, node, &settings);
     let _services = [host.start("notify"), host.start(FOLLOW)];
     wait_until("the service sends the test message", || {
         let output = host.run("notify --test");
-        so(output.status.success() && output.stderr.is_empty(), format!("{output:?}"))
+        ensure(output.status.success() && output.stderr.is_empty(), format!("{output:?}"))
     });
     webhook.received.lock().unwrap().clear();
     host.configure(&format!("{settings}\nKONSUL_NOTIFY_FORMAT=chat"));
     let stale = host.run("notify --test");
     assert!(String::from_utf8_lossy(&stale.stderr).contains("systemctl restart konsul-notify"), "{stale:?}");
 
-    wait_until("there is an archive", || so(host.files().iter().any(|file| file.ends_with(".kbs")), "none"));
+    wait_until("there is an archive", || ensure(host.files().iter().any(|file| file.ends_with(".kbs")), "none"));
     host.break_destination();
-    konsulctl::done(node, "kv put color blue");
+    konsulctl::run_ok(node, "kv put color blue");
     let id = format!("backup-log/{}", node.name);
     assert_eq!(wait_problems(node, &[&id]).headline, format!("The log is not archived on {}", node.name));
     webhook.wait(&[&format!("failed {id}")]);
-    host.mend_destination();
+    host.repair_destination();
     webhook.wait(&[&format!("ended {id}")]);
 }
 
@@ -249,7 +251,7 @@ fn a_failure_that_becomes_complete_and_a_dead_server_are_announced_by_their_name
 }
 
 #[test]
-fn a_failure_that_is_removed_or_put_into_maintenance_does_not_work_again() {
+fn removal_or_maintenance_is_not_announced_as_a_recovery() {
     let cluster = Cluster::start(1);
     let (node, webhook) = (&cluster.nodes[0], Webhook::start());
     for (name, id, status) in
@@ -260,7 +262,7 @@ fn a_failure_that_is_removed_or_put_into_maintenance_does_not_work_again() {
     let _notifier = Notifier::start(&cluster, node, &webhook);
     webhook.wait(&["failed service/a", "failed service/b", "failed service/c"]);
     for route in ["service/deregister/a", "check/deregister/service:b", "service/maintenance/c?enable=true"] {
-        assert_eq!(ask(node, "", &format!("PUT /v1/agent/{route}"), "").status, 200);
+        assert_eq!(send_as(node, "", &format!("PUT /v1/agent/{route}"), "").status, 200);
     }
     let text = webhook.wait(&["ended service/a", "ended service/b", "ended service/c"]);
     for expected in ["a was deregistered", "check of b was removed", "c still fails"] {
@@ -269,7 +271,7 @@ fn a_failure_that_is_removed_or_put_into_maintenance_does_not_work_again() {
 }
 
 #[test]
-fn a_cluster_without_a_leader_is_one_message_from_all_hosts_that_reach_each_other() {
+fn connected_hosts_announce_a_lost_leader_only_once() {
     let cluster = Cluster::start(5);
     let webhook = Webhook::start();
     let (alive, dead) = cluster.nodes.split_at(2);
@@ -278,7 +280,7 @@ fn a_cluster_without_a_leader_is_one_message_from_all_hosts_that_reach_each_othe
     let wait = |beginning: &str| {
         wait_until(&format!("{beginning:?} is announced"), || {
             let announced = webhook.announced();
-            so(announced.last().is_some_and(|text| text.starts_with(beginning)), format!("{announced:?}"))
+            ensure(announced.last().is_some_and(|text| text.starts_with(beginning)), format!("{announced:?}"))
         });
     };
     wait("failed outage/");
@@ -292,7 +294,7 @@ fn a_cluster_without_a_leader_is_one_message_from_all_hosts_that_reach_each_othe
 }
 
 #[test]
-fn a_test_message_shows_the_answer_of_the_receiver_without_its_address() {
+fn a_test_message_shows_the_response_of_the_receiver_without_its_address() {
     let cluster = Cluster::start(1);
     let webhook = Webhook::start();
     let test = || -> (Option<i32>, String) {

@@ -1,25 +1,25 @@
 //! Five nodes with partial network failures, in which some nodes can only receive and others can only send. Only one leader at a time
 //! acknowledges writes, isolated nodes refuse requests within a lease, and the cluster recovers by itself.
 
-use crate::linear::Recording;
-use crate::support::wait::so;
-use crate::support::workload::{Written, check_order};
+use crate::linearizability::Recording;
+use crate::support::wait::ensure;
+use crate::support::workload::{WriteRecord, check_order};
 use crate::support::{Cluster, Node, Options, Outcome, Timing, Writers, agents, check_writes, net, skip, wait_until};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::time::{Duration, Instant};
 
 /// Nodes without a leader answer sooner than by default, which keeps the tests short.
-const IMPATIENT: &str = "hold = \"1s\"\npropose_timeout = \"1s\"";
+const SHORT_TIMEOUTS: &str = "hold = \"1s\"\npropose_timeout = \"1s\"";
 
-fn five() -> Option<Cluster> {
-    if let Some(why) = net::missing() {
+fn five_nodes() -> Option<Cluster> {
+    if let Some(why) = net::skip_reason() {
         skip(&why);
         return None;
     }
     Some(agents::with_agent(Options {
         nodes: 5,
-        raft: IMPATIENT,
+        raft: SHORT_TIMEOUTS,
         net: true,
         timing: Timing::Lan,
         ..Options::default()
@@ -28,7 +28,7 @@ fn five() -> Option<Cluster> {
 
 impl Cluster {
     /// Heals the network, and checks that all nodes follow one leader and have every acknowledged write and the same state.
-    fn heals(&self, storms: Vec<(&'static str, Writers)>, recording: Recording) {
+    fn heal_and_verify(&self, storms: Vec<(&'static str, Writers)>, recording: Recording) {
         self.net().heal();
         self.wait_healthy();
         for (_, storm) in &storms {
@@ -41,7 +41,7 @@ impl Cluster {
             check_writes(&all, prefix, &written);
             check_order(all[0], prefix, &written);
         }
-        recording.judge(300);
+        recording.assert_linearizable(300);
         self.assert_digests_equal();
     }
 }
@@ -50,7 +50,7 @@ impl Cluster {
 fn wait_refuses(node: &Node, cut: Instant) {
     wait_until(&format!("{} notices that it has no followers", node.name), || {
         let status = node.status()?;
-        so(!status.has_quorum && status.leader.is_none(), format!("{status:?}"))
+        ensure(!status.has_quorum && status.leader.is_none(), format!("{status:?}"))
     });
     println!("{} noticed after {} ms", node.name, cut.elapsed().as_millis());
     let mut client = node.client();
@@ -62,10 +62,10 @@ fn wait_refuses(node: &Node, cut: Instant) {
 
 #[test]
 fn an_old_leader_in_a_minority_of_two_never_acknowledges_beside_the_new_one() {
-    let Some(cluster) = five() else { return };
+    let Some(cluster) = five_nodes() else { return };
     let (old, with) = (cluster.leader(), cluster.followers()[0]);
     let minority = [old, with];
-    let majority = cluster.but(&minority);
+    let majority = cluster.nodes_except(&minority);
     let recording = Recording::start(&cluster.addresses());
     let here = Writers::start(&minority.map(|at| cluster.nodes[at].http), 4, "minority");
     let there = Writers::start(&majority.iter().map(|node| node.http).collect::<Vec<_>>(), 2, "majority");
@@ -85,7 +85,7 @@ fn an_old_leader_in_a_minority_of_two_never_acknowledges_beside_the_new_one() {
     wait_until("who hears only a leader that is cut off says that it has none", || {
         let (code, reasons) = cluster.nodes[with].ready()?;
         let status = cluster.nodes[with].status()?;
-        so(code == 503 && !status.has_quorum, format!("{code} {reasons:?} {}", status.has_quorum))
+        ensure(code == 503 && !status.has_quorum, format!("{code} {reasons:?} {}", status.has_quorum))
     });
     recording.wait_progress(50);
     let healed = Instant::now();
@@ -93,18 +93,18 @@ fn an_old_leader_in_a_minority_of_two_never_acknowledges_beside_the_new_one() {
     cluster.wait_healthy();
     here.wait_progress(20);
     let here = here.finish();
-    let tried = |w: &&Written| w.sent > cut && w.at < healed;
-    let wrong: Vec<&Written> = here.iter().filter(tried).filter(|w| w.outcome == Outcome::Acknowledged).collect();
+    let tried = |w: &&WriteRecord| w.sent > cut && w.finished < healed;
+    let wrong: Vec<&WriteRecord> = here.iter().filter(tried).filter(|w| w.outcome == Outcome::Acknowledged).collect();
     assert!(wrong.is_empty(), "the minority acknowledged {} writes, such as {:?}", wrong.len(), wrong[0]);
     assert!(here.iter().any(|w| tried(&w)), "nothing was tried on the minority's side");
     check_writes(&cluster.nodes.iter().collect::<Vec<_>>(), "minority", &here);
     check_order(&cluster.nodes[0], "minority", &here);
-    cluster.heals(vec![("majority", there)], recording);
+    cluster.heal_and_verify(vec![("majority", there)], recording);
 }
 
 #[test]
-fn a_leader_that_cannot_be_heard_or_cannot_hear_gives_way() {
-    let Some(cluster) = five() else { return };
+fn a_leader_that_cannot_send_or_cannot_receive_is_replaced() {
+    let Some(cluster) = five_nodes() else { return };
     let recording = Recording::start(&cluster.addresses());
     let storm = Writers::start(&cluster.addresses(), 4, "w");
     // First the leader can send but not receive, then the reverse.
@@ -118,7 +118,7 @@ fn a_leader_that_cannot_be_heard_or_cannot_hear_gives_way() {
         cluster.net().cut(&ways);
         let cut = Instant::now();
         wait_refuses(&cluster.nodes[old], cut);
-        let new = cluster.leader_among(&cluster.but(&[old]));
+        let new = cluster.leader_among(&cluster.nodes_except(&[old]));
         assert_ne!(new, old);
         cluster.assert_invariants(&[old]);
         storm.wait_progress(50);
@@ -126,12 +126,12 @@ fn a_leader_that_cannot_be_heard_or_cannot_hear_gives_way() {
         cluster.net().heal();
         cluster.wait_healthy();
     }
-    cluster.heals(vec![("w", storm)], recording);
+    cluster.heal_and_verify(vec![("w", storm)], recording);
 }
 
 #[test]
 fn a_follower_cut_off_from_the_leader_in_one_direction_deposes_no_leader() {
-    let Some(cluster) = five() else { return };
+    let Some(cluster) = five_nodes() else { return };
     let (leader, away) = (cluster.leader(), cluster.followers()[0]);
     let before = cluster.wait_healthy();
     let recording = Recording::start(&cluster.addresses());
@@ -142,7 +142,7 @@ fn a_follower_cut_off_from_the_leader_in_one_direction_deposes_no_leader() {
         // This time is enough for ten elections. The node hears from all others that there is a leader, and asks them for their votes.
         wait_until(&format!("{} misses the leader for long", cluster.nodes[away].name), || {
             let status = cluster.nodes[away].status()?;
-            so(status.node.last_contact_ms.is_some_and(|ms| ms > 3_500), format!("{:?}", status.node))
+            ensure(status.node.last_contact_ms.is_some_and(|ms| ms > 3_500), format!("{:?}", status.node))
         });
         storm.wait_progress(50);
         let now = cluster.nodes[leader].status().unwrap();
@@ -151,12 +151,12 @@ fn a_follower_cut_off_from_the_leader_in_one_direction_deposes_no_leader() {
         let after = cluster.wait_healthy();
         assert_eq!((&after.leader, after.node.term), (&before.leader, before.node.term), "the return of {way:?} did");
     }
-    cluster.heals(vec![("w", storm)], recording);
+    cluster.heal_and_verify(vec![("w", storm)], recording);
 }
 
 #[test]
 fn a_link_that_flaps_costs_time_and_nothing_else() {
-    let Some(cluster) = five() else { return };
+    let Some(cluster) = five_nodes() else { return };
     let recording = Recording::start(&cluster.addresses());
     let storm = Writers::start(&cluster.addresses(), 4, "w");
     recording.wait_progress(100);
@@ -174,5 +174,5 @@ fn a_link_that_flaps_costs_time_and_nothing_else() {
         cluster.net().heal();
         std::thread::sleep(Duration::from_millis(rng.random_range(50..600)));
     }
-    cluster.heals(vec![("w", storm)], recording);
+    cluster.heal_and_verify(vec![("w", storm)], recording);
 }

@@ -1,7 +1,7 @@
 //! Network partitions, and their end.
 
-use crate::support::wait::so;
-use crate::support::workload::{Written, read_all};
+use crate::support::wait::ensure;
+use crate::support::workload::{WriteRecord, read_all};
 use crate::support::{
     Cluster, Http, Node, Options, Outcome, Timing, Writers, check_writes, konsulctl, net, skip, wait_until,
 };
@@ -12,14 +12,20 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Nodes without a leader answer sooner than by default, which keeps the tests short.
-const IMPATIENT: &str = "hold = \"1s\"\npropose_timeout = \"2s\"";
+const SHORT_TIMEOUTS: &str = "hold = \"1s\"\npropose_timeout = \"2s\"";
 
 fn three_in_a_network() -> Option<Cluster> {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         skip(&why);
         return None;
     }
-    Some(Cluster::with(Options { nodes: 3, raft: IMPATIENT, net: true, timing: Timing::Lan, ..Options::default() }))
+    Some(Cluster::with(Options {
+        nodes: 3,
+        raft: SHORT_TIMEOUTS,
+        net: true,
+        timing: Timing::Lan,
+        ..Options::default()
+    }))
 }
 
 impl Cluster {
@@ -33,17 +39,17 @@ impl Cluster {
 type Reads = Vec<(Instant, Vec<u8>)>;
 
 /// Reads a key in the default mode until `stop` is set.
-fn read_on(node: &Node, key: &'static str, stop: &Arc<AtomicBool>) -> JoinHandle<Reads> {
+fn spawn_reader(node: &Node, key: &'static str, stop: &Arc<AtomicBool>) -> JoinHandle<Reads> {
     let (mut client, stop) = (Http::new(node.http), Arc::clone(stop));
     std::thread::spawn(move || {
         let mut reads = Vec::new();
         while !stop.load(Ordering::Relaxed) {
-            let asked = Instant::now();
+            let requested = Instant::now();
             if let Ok(reply) = client.get(&format!("/v1/kv/{key}"))
                 && reply.status == 200
             {
                 let entries: Vec<KvEntry> = reply.json();
-                reads.push((asked, entries[0].value.clone()));
+                reads.push((requested, entries[0].value.clone()));
             }
         }
         reads
@@ -55,7 +61,7 @@ fn write_through(nodes: &[&Node], key: &str, value: &[u8]) -> Instant {
     wait_until(&format!("{key} is written through the majority"), || {
         for node in nodes {
             let reply = node.client().put(key, "", value).map_err(|e| e.to_string())?;
-            so(reply.is_true(), reply.to_string())?;
+            ensure(reply.is_true(), reply.to_string())?;
         }
         Ok(Instant::now())
     })
@@ -68,7 +74,7 @@ fn a_minority_refuses_writes_and_leader_reads_within_a_lease_with_the_reason() {
     let (isolated, majority) = (&cluster.nodes[old], cluster.others(old));
     write_through(&[isolated], "a", b"before");
     let stop = Arc::new(AtomicBool::new(false));
-    let reads = read_on(isolated, "a", &stop);
+    let reads = spawn_reader(isolated, "a", &stop);
 
     cluster.net().isolate(&[old + 1]);
     let cut = Instant::now();
@@ -77,7 +83,7 @@ fn a_minority_refuses_writes_and_leader_reads_within_a_lease_with_the_reason() {
     let strong = std::thread::spawn(move || client.get("/v1/kv/a?consistent").unwrap());
     let noticed = wait_until("the isolated leader notices", || {
         let status = isolated.status()?;
-        so(!status.has_quorum && status.leader.is_none(), format!("{status:?}"))?;
+        ensure(!status.has_quorum && status.leader.is_none(), format!("{status:?}"))?;
         Ok(cut.elapsed())
     });
     println!("the isolated leader noticed after {} ms", noticed.as_millis());
@@ -104,7 +110,7 @@ fn a_minority_refuses_writes_and_leader_reads_within_a_lease_with_the_reason() {
     wait_until("the metrics say it", || {
         let (quorum, leads) =
             (isolated.metric("konsul_raft_has_quorum", "")?, isolated.metric("konsul_raft_is_leader", "")?);
-        so(quorum == 0.0 && leads == 0.0, format!("has_quorum {quorum}, is_leader {leads}"))
+        ensure(quorum == 0.0 && leads == 0.0, format!("has_quorum {quorum}, is_leader {leads}"))
     });
 
     // The majority continues, and no client reads an outdated value.
@@ -112,7 +118,7 @@ fn a_minority_refuses_writes_and_leader_reads_within_a_lease_with_the_reason() {
     std::thread::sleep(Duration::from_millis(500));
     stop.store(true, Ordering::Relaxed);
     let reads = reads.join().unwrap();
-    let outdated = reads.iter().filter(|(asked, value)| *asked > acknowledged && value == b"before").count();
+    let outdated = reads.iter().filter(|(requested, value)| *requested > acknowledged && value == b"before").count();
     assert_eq!(outdated, 0, "the isolated node answered {outdated} reads with what had been overwritten");
     assert!(reads.iter().any(|(_, value)| value == b"before"), "the reader read nothing at all");
 
@@ -148,18 +154,19 @@ fn a_partitioned_old_leader_and_the_new_one_never_both_acknowledge() {
     here.wait_progress(50);
     let (here, there) = (here.finish(), there.finish());
 
-    let acknowledged = |w: &&Written| w.outcome == Outcome::Acknowledged;
-    let first = there.iter().filter(acknowledged).filter(|w| w.sent > cut).map(|w| w.at).min().unwrap();
+    let acknowledged = |w: &&WriteRecord| w.outcome == Outcome::Acknowledged;
+    let first = there.iter().filter(acknowledged).filter(|w| w.sent > cut).map(|w| w.finished).min().unwrap();
     let silent = first - cut;
     println!("the new leader's first acknowledgement came {} ms after the cut", silent.as_millis());
     // Every writer had a pending request that the old leader would never answer. None may have to wait for its timeout.
-    let timed_out = there.iter().filter(|w| w.answer.starts_with("broken off")).count();
+    let timed_out = there.iter().filter(|w| w.response.starts_with("broken off")).count();
     assert!(timed_out == 0, "{timed_out} writes waited for their timeout");
-    let wrong: Vec<&Written> = here.iter().filter(acknowledged).filter(|w| w.sent > cut && w.at < healed).collect();
+    let wrong: Vec<&WriteRecord> =
+        here.iter().filter(acknowledged).filter(|w| w.sent > cut && w.finished < healed).collect();
     assert!(wrong.is_empty(), "the minority acknowledged {} writes, such as {:?}", wrong.len(), wrong[0]);
-    let late = here.iter().filter(acknowledged).filter(|w| w.at > first && w.at < healed).count();
+    let late = here.iter().filter(acknowledged).filter(|w| w.finished > first && w.finished < healed).count();
     assert_eq!(late, 0, "the old leader acknowledged {late} writes after the new one had begun to");
-    assert!(here.iter().any(|w| w.sent > cut && w.at < healed), "nothing was tried on the minority's side");
+    assert!(here.iter().any(|w| w.sent > cut && w.finished < healed), "nothing was tried on the minority's side");
 
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     check_writes(&all, "minority", &here);
@@ -177,7 +184,7 @@ fn healing_does_not_depose_a_healthy_leader() {
     // This time is enough for ten elections. Without pre-votes, the node's term would have risen by as much.
     wait_until("the follower was alone for long", || {
         let status = cluster.nodes[away].status()?;
-        so(status.node.last_contact_ms.is_some_and(|ms| ms > 4_000), format!("{:?}", status.node))
+        ensure(status.node.last_contact_ms.is_some_and(|ms| ms > 4_000), format!("{:?}", status.node))
     });
     storm.wait_progress(50);
     assert_eq!(cluster.nodes[away].status().unwrap().node.term, before.node.term, "the lonely node raised its term");

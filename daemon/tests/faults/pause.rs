@@ -1,8 +1,8 @@
 //! Paused processes, and rolling restarts.
 
-use crate::support::wait::so;
-use crate::support::workload::PAUSE;
-use crate::support::{Cluster, Failed, Http, Node, Reply, Writers, check_writes, wait_until};
+use crate::support::wait::ensure;
+use crate::support::workload::REQUEST_INTERVAL;
+use crate::support::{Cluster, Http, Node, Reply, RequestError, Writers, check_writes, wait_until};
 use konsul_api::cluster::Role;
 use konsul_api::kv::KvEntry;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ fn a_leader_stopped_for_ten_seconds_is_replaced_and_returns_as_a_follower() {
     println!("replaced after {} ms", began.elapsed().as_millis());
     assert!(others[0].client().put("a", "", b"after").unwrap().is_true());
     // These reads are sent now, and answered when the old leader continues and still assumes that it leads.
-    let asked: Vec<_> = ["", "?consistent"]
+    let requested: Vec<_> = ["", "?consistent"]
         .into_iter()
         .cycle()
         .take(20)
@@ -39,7 +39,7 @@ fn a_leader_stopped_for_ten_seconds_is_replaced_and_returns_as_a_follower() {
     // The test makes a claim about ten seconds.
     std::thread::sleep(Duration::from_secs(10).saturating_sub(began.elapsed()));
     paused.resume();
-    for reader in asked {
+    for reader in requested {
         if let Ok(reply) = reader.join().unwrap()
             && reply.status == 200
         {
@@ -76,12 +76,12 @@ impl Drop for StopsClients {
 pub(crate) const NONE: usize = usize::MAX;
 
 /// Returns whether a correct client would retry at the next node.
-fn may_retry(result: &Result<Reply, Failed>, restarting: bool) -> bool {
+fn may_retry(result: &Result<Reply, RequestError>, restarting: bool) -> bool {
     match result {
         Ok(reply) if reply.status == 429 || reply.status == 503 => true,
         Ok(reply) => reply.status == 500 && reply.text() == "No cluster leader",
-        Err(Failed::NotSent(_) | Failed::Unanswered(_)) => restarting,
-        Err(Failed::Broken(_)) => false,
+        Err(RequestError::NotSent(_) | RequestError::Unanswered(_)) => restarting,
+        Err(RequestError::Broken(_)) => false,
     }
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn client(nodes: &[SocketAddr], number: usize, shared: &Shared) -> (V
         }
         longest = longest.max(began.elapsed());
         shared.done.fetch_add(1, Ordering::SeqCst);
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(REQUEST_INTERVAL);
     }
     (failures, longest)
 }
@@ -142,7 +142,7 @@ fn a_rolling_restart_under_load_fails_no_request() {
         let before = shared.done.load(Ordering::SeqCst);
         wait_until(&format!("{more} more requests"), || {
             let now = shared.done.load(Ordering::SeqCst) - before;
-            so(now >= more, format!("{now} more"))
+            ensure(now >= more, format!("{now} more"))
         });
     };
     progress(100);

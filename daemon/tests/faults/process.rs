@@ -1,6 +1,6 @@
 //! Signals and limits of the process.
 
-use crate::support::cluster::Entry;
+use crate::support::cluster::Formation;
 use crate::support::{Cluster, Options, konsulctl, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use std::io::Write as _;
@@ -21,9 +21,9 @@ fn watchers_leave_descriptors_for_the_log() {
     let watchers: Vec<TcpStream> = (0..300).map(watch).collect();
     // Several new segments, through the admin socket.
     for _ in 0..30 {
-        konsulctl::done(node, &format!("kv put large {}", "x".repeat(100_000)));
+        konsulctl::run_ok(node, &format!("kv put large {}", "x".repeat(100_000)));
     }
-    konsulctl::done(node, "cluster snapshot");
+    konsulctl::run_ok(node, "cluster snapshot");
     drop(watchers);
     wait_until("the node serves again", || node.status());
     assert!(!node.log_text().contains("Too many open files"));
@@ -31,15 +31,15 @@ fn watchers_leave_descriptors_for_the_log() {
 
 #[test]
 fn a_node_that_is_about_to_restart_itself_stops_on_sigterm() {
-    let entry = Entry::Own("form = \"init\"".to_owned());
-    let cluster = Cluster::prepare(Options { nodes: 2, entry, ..Options::default() });
+    let formation = Formation::Custom("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes: 2, formation, ..Options::default() });
     for node in &cluster.nodes {
         node.start();
-        node.wait_waiting();
+        node.wait_joinable();
         konsulctl::form(node);
     }
     let node = &cluster.nodes[1];
-    let token = konsulctl::done(&cluster.nodes[0], "cluster generate-token");
+    let token = konsulctl::run_ok(&cluster.nodes[0], "cluster generate-token");
     // The restart waits for this request, whose body never comes.
     let mut unfinished = TcpStream::connect(node.http).unwrap();
     unfinished.write_all(b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100000\r\n\r\n").unwrap();
@@ -50,5 +50,5 @@ fn a_node_that_is_about_to_restart_itself_stops_on_sigterm() {
     kill_process(Pid::from_raw(node.process_id().try_into().unwrap()).unwrap(), Signal::TERM).unwrap();
     node.wait_log(&["stopping; a second signal"]);
     drop(unfinished);
-    assert!(node.ended().success());
+    assert!(node.wait_exit().success());
 }

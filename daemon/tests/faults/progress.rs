@@ -7,8 +7,8 @@ use crate::support::cluster::Disk;
 use crate::support::hanging_reads::{self, HangingReads};
 use crate::support::repeated::Repeated;
 use crate::support::stopped_threads::StoppedThreads;
-use crate::support::wait::so;
-use crate::support::{Cluster, Http, Node, Options, Timing, ask, konsulctl, mount, net, skip, wait_until};
+use crate::support::wait::ensure;
+use crate::support::{Cluster, Http, Node, Options, Timing, konsulctl, mount, net, send_as, skip, wait_until};
 use konsul_api::health::Health;
 use konsul_api::problems::Problems;
 use konsul_api::session::SessionCreated;
@@ -38,7 +38,7 @@ enum Role {
 }
 
 /// Causes the fault on the server at this position. It lasts at least until the result is dropped.
-fn cause(cluster: &Cluster, at: usize, fault: Fault) -> Box<dyn Any> {
+fn inject_fault(cluster: &Cluster, at: usize, fault: Fault) -> Box<dyn Any> {
     let server = &cluster.nodes[at];
     let disk = server.data_dir.parent().unwrap();
     match fault {
@@ -64,7 +64,7 @@ fn stall_apply(server: &Node) -> StoppedThreads {
 fn attempt(node: &Node, method: &str, path: &str, body: &[u8]) -> Result<String, String> {
     let reply = Http::with_timeout(node.http, ATTEMPT_TIMEOUT).request(method, path, body);
     let reply = reply.map_err(|error| format!("{method} {path}: {error}"))?;
-    so(reply.status == 200, format!("{method} {path}: {reply}")).map(|()| reply.text())
+    ensure(reply.status == 200, format!("{method} {path}: {reply}")).map(|()| reply.text())
 }
 
 fn put_repeatedly(node: &Node, pause: Duration, path: String, body: &'static [u8]) -> Repeated {
@@ -84,7 +84,7 @@ fn server_of(cluster: &Cluster) -> usize {
 }
 
 /// Gives this role to the server of the agent, and returns its position.
-fn assign(cluster: &Cluster, role: Role) -> usize {
+fn assign_role(cluster: &Cluster, role: Role) -> usize {
     wait_until(&format!("the agent uses a {role:?}"), || {
         cluster.wait_healthy();
         let at = server_of(cluster);
@@ -93,32 +93,32 @@ fn assign(cluster: &Cluster, role: Role) -> usize {
             return Ok(at);
         }
         let to = json!({ "to": cluster.nodes[wanted].name }).to_string();
-        Err(ask(&cluster.nodes[wanted], "", "PUT /v1/cluster/transfer-leadership", &to).to_string())
+        Err(send_as(&cluster.nodes[wanted], "", "PUT /v1/cluster/transfer-leadership", &to).to_string())
     })
 }
 
-fn wait_named(asked: &Node, server: &Node) -> String {
-    wait_until(&format!("the headline of {} names {}", asked.name, server.name), || {
-        let reply = asked.get("/v1/cluster/problems").map_err(|error| error.to_string())?;
-        so(reply.status == 200, reply.to_string())?;
+fn wait_reported(requested: &Node, server: &Node) -> String {
+    wait_until(&format!("the headline of {} names {}", requested.name, server.name), || {
+        let reply = requested.get("/v1/cluster/problems").map_err(|error| error.to_string())?;
+        ensure(reply.status == 200, reply.to_string())?;
         let Problems { headline, cluster, .. } = reply.json();
-        so(headline.contains(&server.name) && cluster.may_fail == 0, reply.to_string()).map(|()| headline)
+        ensure(headline.contains(&server.name) && cluster.may_fail == 0, reply.to_string()).map(|()| headline)
     })
 }
 
-fn wait_restart_refused(asked: &Node, server: &Node) {
-    wait_until(&format!("{} may not restart", asked.name), || {
-        let output = konsulctl::run(asked, "cluster can-restart");
+fn wait_restart_refused(requested: &Node, server: &Node) {
+    wait_until(&format!("{} may not restart", requested.name), || {
+        let output = konsulctl::run(requested, "cluster can-restart");
         let text = String::from_utf8_lossy(&output.stdout);
-        so(output.status.code() == Some(1) && text.contains(&format!("not healthy: {}", server.name)), text)
+        ensure(output.status.code() == Some(1) && text.contains(&format!("not healthy: {}", server.name)), text)
     });
 }
 
-fn cell(fault: Fault, role: Role) {
-    if let Some(why) = net::missing().or_else(hanging_reads::missing) {
+fn run_case(fault: Fault, role: Role) {
+    if let Some(why) = net::skip_reason().or_else(hanging_reads::skip_reason) {
         return skip(&why);
     }
-    let disk = Disk::Each(if fault == Fault::FullDisk { mount::small } else { mount::ext4 });
+    let disk = Disk::PerNode(if fault == Fault::FullDisk { mount::small_tmpfs } else { mount::ext4 });
     let cluster = agents::with_agent(Options { nodes: 3, net: true, disk, timing: Timing::Lan, ..Options::default() });
     let agent = &cluster.spare[0];
     set_address(agent, "10.7.7.1");
@@ -128,10 +128,10 @@ fn cell(fault: Fault, role: Role) {
     wait_until("the lock", || attempt(agent, "PUT", &format!("/v1/kv/lock?acquire={session}"), b""));
     let renewal = format!("/v1/session/renew/{session}");
     let _renewals = put_repeatedly(agent, Duration::from_secs(5), renewal.clone(), b"");
-    let at = assign(&cluster, role);
-    let healthy = cluster.but(&[at]);
+    let at = assign_role(&cluster, role);
+    let healthy = cluster.nodes_except(&[at]);
 
-    let _fault = cause(&cluster, at, fault);
+    let _fault = inject_fault(&cluster, at, fault);
     let began = Instant::now();
     // A large value that is sent to the leader itself enters its log in spite of a wrong MTU.
     let _writes: Vec<Repeated> = [&cluster.nodes[at], healthy[0]]
@@ -139,18 +139,18 @@ fn cell(fault: Fault, role: Role) {
         .into();
     wait_until("the agent leaves its server", || {
         drop(attempt(agent, "GET", "/v1/kv/lock", b""));
-        so(server_of(&cluster) != at, "it stays")
+        ensure(server_of(&cluster) != at, "it stays")
     });
     set_address(agent, "10.7.7.2");
     wait_until("writes, reads, renewals and DNS are current", || {
         attempt(agent, "PUT", "/v1/kv/after", &LARGE)?;
         attempt(agent, "GET", "/v1/kv/after", b"")?;
         attempt(agent, "PUT", &renewal, b"")?;
-        addresses(agent, NAME).and_then(|found| so(found == ["10.7.7.2"], format!("{found:?}")))
+        addresses(agent, NAME).and_then(|found| ensure(found == ["10.7.7.2"], format!("{found:?}")))
     });
     let served = began.elapsed();
-    let headline = wait_named(agent, &cluster.nodes[at]);
-    healthy.iter().for_each(|server| drop(wait_named(server, &cluster.nodes[at])));
+    let headline = wait_reported(agent, &cluster.nodes[at]);
+    healthy.iter().for_each(|server| drop(wait_reported(server, &cluster.nodes[at])));
     println!("{fault:?} of a {role:?}: served after {served:.1?}, named after {:.1?}: {headline}", began.elapsed());
     assert_eq!(fault == Fault::FullDisk, headline.contains("is full"), "{headline}");
     healthy.iter().for_each(|server| wait_restart_refused(server, &cluster.nodes[at]));
@@ -160,25 +160,25 @@ fn cell(fault: Fault, role: Role) {
 }
 
 /// Defines a module with two tests for each row, so that the cells run in parallel.
-macro_rules! table {
+macro_rules! fault_matrix {
     ($($row:ident: $fault:ident),*) => {$(
         mod $row {
-            use super::{Fault, Role, cell};
+            use super::{Fault, Role, run_case};
 
             #[test]
             fn on_the_leader_is_noticed_and_avoided() {
-                cell(Fault::$fault, Role::Leader);
+                run_case(Fault::$fault, Role::Leader);
             }
 
             #[test]
             fn on_a_follower_is_noticed_and_avoided() {
-                cell(Fault::$fault, Role::Follower);
+                run_case(Fault::$fault, Role::Follower);
             }
         }
     )*};
 }
 
-table! {
+fault_matrix! {
     a_full_disk: FullDisk,
     a_read_only_disk: ReadOnlyDisk,
     a_frozen_disk: FrozenDisk,
@@ -187,24 +187,24 @@ table! {
     a_stalled_apply: StalledApply
 }
 
-fn wait_waited(server: &Node, seconds: f64) {
+fn wait_stalled_for(server: &Node, seconds: f64) {
     wait_until(&format!("an entry has waited for {seconds} s on {}", server.name), || {
         let waited = server.metric("konsul_raft_progress_wait_seconds", "")?;
-        so(waited >= seconds, format!("{waited} s"))
+        ensure(waited >= seconds, format!("{waited} s"))
     });
 }
 
 #[test]
 fn an_entry_that_takes_long_on_all_servers_moves_neither_the_leader_nor_an_agent() {
     let cluster = agents::agents(3, 1);
-    let at = assign(&cluster, Role::Leader);
+    let at = assign_role(&cluster, Role::Leader);
     let term = cluster.wait_healthy().node.term;
     let last = stall_apply(&cluster.nodes[at]);
-    let others: Vec<StoppedThreads> = cluster.but(&[at]).into_iter().map(stall_apply).collect();
+    let others: Vec<StoppedThreads> = cluster.nodes_except(&[at]).into_iter().map(stall_apply).collect();
     drop(attempt(&cluster.spare[0], "PUT", "/v1/kv/a", b""));
-    wait_waited(&cluster.nodes[at], 6.0);
+    wait_stalled_for(&cluster.nodes[at], 6.0);
     drop(others);
-    wait_waited(&cluster.nodes[at], 9.0);
+    wait_stalled_for(&cluster.nodes[at], 9.0);
     drop(last);
     assert_eq!(cluster.wait_healthy().node.term, term);
     assert_eq!(server_of(&cluster), at);
@@ -224,14 +224,14 @@ fn a_stalled_or_restarted_server_reports_the_age_of_its_state() {
     let mut watcher = follower.client();
     let watch = std::thread::spawn(move || watcher.get("/v1/kv/a?max_stale=2s&index=999999&wait=5s").unwrap().status);
     assert!(leader.client().put("a", "", b"new").unwrap().is_true());
-    wait_waited(follower, 3.0);
+    wait_stalled_for(follower, 3.0);
     assert!(age_ms(follower).unwrap() >= 3_000);
     assert_eq!(follower.client().get("/v1/kv/a?max_stale=2s").unwrap().status, 503);
     assert_eq!(watch.join().unwrap(), 503, "a blocking query has the same limit");
-    wait_until("it is not ready", || follower.ready().and_then(|(code, _)| so(code == 503, "it is ready")));
+    wait_until("it is not ready", || follower.ready().and_then(|(code, _)| ensure(code == 503, "it is ready")));
     let to = json!({ "to": follower.name }).to_string();
     let assert_no_successor = || {
-        let refused = ask(leader, "", "PUT /v1/cluster/transfer-leadership", &to);
+        let refused = send_as(leader, "", "PUT /v1/cluster/transfer-leadership", &to);
         assert!(refused.status == 409 && refused.text().contains("does not answer or does not keep up"), "{refused}");
     };
     assert_no_successor();
@@ -245,19 +245,19 @@ fn a_stalled_or_restarted_server_reports_the_age_of_its_state() {
 
 #[test]
 fn a_restart_in_an_idle_cluster_needs_proof_that_the_others_store_entries() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         return skip(&why);
     }
-    let cluster = Cluster::with(Options { nodes: 3, disk: Disk::Each(mount::ext4), ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 3, disk: Disk::PerNode(mount::ext4), ..Options::default() });
     let [frozen, other] = [0, 1].map(|at| &cluster.nodes[cluster.followers()[at]]);
-    konsulctl::done(other, "cluster can-restart --wait 1m");
+    konsulctl::run_ok(other, "cluster can-restart --wait 1m");
     let _frozen = mount::freeze(frozen.data_dir.parent().unwrap());
-    konsulctl::failed(other, "cluster can-restart --hand-over");
+    konsulctl::run_failing(other, "cluster can-restart --hand-over");
 }
 
 #[test]
 fn leaders_that_lose_large_writes_in_turn_are_a_lasting_problem() {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
     let cluster = Cluster::with(Options { nodes: 3, net: true, timing: Timing::Lan, ..Options::default() });
@@ -266,7 +266,7 @@ fn leaders_that_lose_large_writes_in_turn_are_a_lasting_problem() {
         let leader = cluster.leader();
         cluster.net().drop_large_packets(leader + 1);
         drop(attempt(&cluster.nodes[leader], "PUT", "/v1/kv/large", &LARGE));
-        cluster.leader_among(&cluster.but(&[leader]));
+        cluster.leader_among(&cluster.nodes_except(&[leader]));
         cluster.net().heal();
         cluster.wait_healthy();
         former.push(leader);
@@ -277,16 +277,17 @@ fn leaders_that_lose_large_writes_in_turn_are_a_lasting_problem() {
     };
     wait_until("the headline names that server", || {
         let found = attempt(&cluster.nodes[0], "GET", "/v1/cluster/problems", b"")?;
-        so(found.contains(&format!("{} repeatedly made no progress", twice.name)), found)
+        ensure(found.contains(&format!("{} repeatedly made no progress", twice.name)), found)
     });
 }
 
 #[test]
 fn a_frozen_leader_that_reaches_only_one_follower_hands_over() {
-    if let Some(why) = net::missing().or_else(mount::missing) {
+    if let Some(why) = net::skip_reason().or_else(mount::skip_reason) {
         return skip(&why);
     }
-    let cluster = Cluster::with(Options { nodes: 3, net: true, disk: Disk::Each(mount::ext4), ..Options::default() });
+    let cluster =
+        Cluster::with(Options { nodes: 3, net: true, disk: Disk::PerNode(mount::ext4), ..Options::default() });
     let leader = cluster.leader();
     let [near, far] = [0, 1].map(|at| cluster.followers()[at]);
     cluster.net().cut(&[(leader + 1, far + 1), (far + 1, leader + 1)]);

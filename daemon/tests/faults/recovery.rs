@@ -1,7 +1,7 @@
 //! A majority is lost for good and one node continues. Later, the lost nodes return.
 
 use crate::support::ctl::konsulctl;
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Http, Node, Options, Timing, net, skip, wait_until};
 use konsul_api::cluster::JoinedResponse;
 use konsul_api::epoch::recoveries;
@@ -14,9 +14,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// Timeout of requests to a node that is stopping and may not answer.
-const SHORT: Duration = Duration::from_secs(2);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Exit code of a node that is no longer part of its cluster. A restart does not help.
-const REMOVED: i32 = 3;
+const EXIT_REMOVED: i32 = 3;
 
 /// Runs konsulctl, and returns its exit code, its output and its messages.
 fn ctl(args: &[&str]) -> (i32, String, String) {
@@ -25,7 +25,7 @@ fn ctl(args: &[&str]) -> (i32, String, String) {
     (output.status.code().unwrap(), text(&output.stdout), text(&output.stderr))
 }
 
-fn done<T: serde::de::DeserializeOwned>(args: &[&str]) -> T {
+fn ctl_json<T: serde::de::DeserializeOwned>(args: &[&str]) -> T {
     let (code, out, err) = ctl(args);
     assert_eq!(code, 0, "konsulctl {args:?}: {out}{err}");
     serde_json::from_str(&out).unwrap()
@@ -47,7 +47,7 @@ fn raw(node: &Node, key: &str) -> String {
 }
 
 /// Starts three nodes with the same log, and kills all of them at once.
-fn lost() -> Cluster {
+fn killed_cluster() -> Cluster {
     let cluster = Cluster::start(3);
     (0..50).for_each(|n| put(&cluster.nodes[0], &format!("kept/{n}"), "v"));
     put(&cluster.nodes[0], "x", "before");
@@ -69,18 +69,19 @@ fn lock(node: &Node) -> u64 {
 /// Creates a plan from this node's data alone, and makes the node the only voter.
 fn recover(cluster: &Cluster, survivor: &Node) -> RecoverResponse {
     let plan_file = cluster.dir.join("plan.json");
-    let plan: RecoverPlan = done(&["recover", "plan", path(&survivor.data_dir), "--json"]);
+    let plan: RecoverPlan = ctl_json(&["recover", "plan", path(&survivor.data_dir), "--json"]);
     assert_eq!((plan.survivor.name.as_str(), plan.majority, plan.missing.len()), (survivor.name.as_str(), 2, 2));
     assert!(plan.warnings.iter().any(|warning| warning.contains("are lost")), "{:?}", plan.warnings);
     std::fs::write(&plan_file, serde_json::to_vec(&plan).unwrap()).unwrap();
     let (plan, config) = (path(&plan_file), path(&survivor.config));
-    let would: RecoverPlan = done(&["recover", "apply", "--plan", plan, "--config", config, "--dry-run", "--json"]);
+    let would: RecoverPlan = ctl_json(&["recover", "apply", "--plan", plan, "--config", config, "--dry-run", "--json"]);
     assert_eq!(would.survivor.epoch, 0);
     let began = Instant::now();
-    let recovered: RecoverResponse = done(&["recover", "apply", "--plan", plan, "--config", config, "--yes", "--json"]);
+    let recovered: RecoverResponse =
+        ctl_json(&["recover", "apply", "--plan", plan, "--config", config, "--yes", "--json"]);
     assert_eq!((recoveries(recovered.epoch), recovered.node_id), (1, would.survivor.node_id));
     survivor.start();
-    let mut client = Http::with_timeout(survivor.http, SHORT);
+    let mut client = Http::with_timeout(survivor.http, SHORT_TIMEOUT);
     wait_until("the survivor takes a write", || match client.put("x", "", b"after") {
         Ok(reply) if reply.is_true() => Ok(()),
         Ok(reply) => Err(reply.to_string()),
@@ -99,12 +100,12 @@ fn recover(cluster: &Cluster, survivor: &Node) -> RecoverResponse {
 }
 
 /// Checks that the node stops by itself, logs the reason, and does not start again.
-fn is_left_behind(node: &Node) {
-    assert_eq!(node.ended().code(), Some(REMOVED), "{}", node.log_text());
+fn assert_left_behind(node: &Node) {
+    assert_eq!(node.wait_exit().code(), Some(EXIT_REMOVED), "{}", node.log_text());
     node.wait_log(&["continued without this node", "epoch 1"]);
     node.start();
-    assert_eq!(node.ended().code(), Some(REMOVED), "{}", node.log_text());
-    let left: StoppedNode = done(&["recover", "inspect", path(&node.data_dir), "--json"]);
+    assert_eq!(node.wait_exit().code(), Some(EXIT_REMOVED), "{}", node.log_text());
+    let left: StoppedNode = ctl_json(&["recover", "inspect", path(&node.data_dir), "--json"]);
     assert!(left.left_behind.is_some(), "its data is kept, and says what became of it: {left:?}");
 }
 
@@ -123,7 +124,7 @@ fn rejoin(cluster: &Cluster, others: &[&Node], x: &str) {
 
 #[test]
 fn nodes_that_return_while_the_survivor_runs_acknowledge_nothing_and_stop() {
-    let cluster = lost();
+    let cluster = killed_cluster();
     let lefts: Vec<String> = cluster.nodes.iter().map(|node| path(&node.data_dir).to_owned()).collect();
     let (code, _, err) = ctl(&["recover", "plan", &lefts[0], &lefts[1]]);
     assert_eq!(code, 3, "two of three are a majority: {err}");
@@ -135,7 +136,8 @@ fn nodes_that_return_while_the_survivor_runs_acknowledge_nothing_and_stop() {
             let (address, stop) = (node.http, &stop);
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
-                    if let Ok(reply) = Http::with_timeout(address, SHORT).put("x", "", b"from the old majority") {
+                    if let Ok(reply) = Http::with_timeout(address, SHORT_TIMEOUT).put("x", "", b"from the old majority")
+                    {
                         assert!(!reply.is_true(), "a write was acknowledged by a node that is left behind");
                     }
                     thread::sleep(Duration::from_millis(2));
@@ -143,7 +145,7 @@ fn nodes_that_return_while_the_survivor_runs_acknowledge_nothing_and_stop() {
             });
         }
         others.iter().for_each(Node::start);
-        others.iter().for_each(is_left_behind);
+        others.iter().for_each(assert_left_behind);
         stop.store(true, Ordering::Relaxed);
     });
     assert_eq!(raw(survivor, "x"), "after");
@@ -151,22 +153,22 @@ fn nodes_that_return_while_the_survivor_runs_acknowledge_nothing_and_stop() {
 }
 
 #[test]
-fn an_old_majority_that_went_on_out_of_reach_stops_when_the_survivor_is_back() {
-    let cluster = lost();
+fn a_partitioned_old_majority_stops_when_it_reaches_the_recovered_node() {
+    let cluster = killed_cluster();
     let [survivor, others @ ..] = cluster.nodes.as_slice() else { panic!("three nodes") };
     recover(&cluster, survivor);
     survivor.terminate();
     // They cannot detect the recovery, because they reach no node that knows of it.
     others.iter().for_each(Node::start);
     wait_until("the old majority takes a write", || {
-        let reply = Http::with_timeout(others[0].http, SHORT).put("x", "", b"from the old majority");
+        let reply = Http::with_timeout(others[0].http, SHORT_TIMEOUT).put("x", "", b"from the old majority");
         let reply = reply.map_err(|error| error.to_string())?;
-        so(reply.is_true(), reply.to_string())
+        ensure(reply.is_true(), reply.to_string())
     });
     survivor.start();
-    others.iter().for_each(is_left_behind);
+    others.iter().for_each(assert_left_behind);
     wait_until("the survivor answers", || {
-        so(survivor.get("/v1/kv/x?raw").is_ok_and(|reply| reply.text() == "after"), "something else")
+        ensure(survivor.get("/v1/kv/x?raw").is_ok_and(|reply| reply.text() == "after"), "something else")
     });
     // There were two states, but never in one cluster: a node with the other state serves no requests.
     rejoin(&cluster, &others.iter().collect::<Vec<_>>(), "after");
@@ -174,7 +176,7 @@ fn an_old_majority_that_went_on_out_of_reach_stops_when_the_survivor_is_back() {
 
 #[test]
 fn nodes_that_are_up_before_their_network_acknowledge_nothing_when_it_works() {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
     let cluster = Cluster::with(Options { nodes: 3, net: true, timing: Timing::Lan, ..Options::default() });
@@ -184,7 +186,7 @@ fn nodes_that_are_up_before_their_network_acknowledge_nothing_when_it_works() {
     cluster.net().cut(&[(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)]);
     others.iter().for_each(Node::start);
     for node in others {
-        wait_until("it serves without a leader", || so(!node.status()?.members.is_empty(), "it starts"));
+        wait_until("it serves without a leader", || ensure(!node.status()?.members.is_empty(), "it starts"));
         node.wait_log(&["peer not reached", "n1"]);
     }
     let stop = AtomicBool::new(false);
@@ -193,20 +195,20 @@ fn nodes_that_are_up_before_their_network_acknowledge_nothing_when_it_works() {
             let stop = &stop;
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
-                    let reply = Http::with_timeout(node.http, SHORT).put("x", "", b"from the old majority");
+                    let reply = Http::with_timeout(node.http, SHORT_TIMEOUT).put("x", "", b"from the old majority");
                     assert!(!reply.is_ok_and(|reply| reply.is_true()), "{} has acknowledged a write", node.name);
                     thread::sleep(Duration::from_millis(2));
                 }
             });
         }
         cluster.net().heal();
-        others.iter().for_each(is_left_behind);
+        others.iter().for_each(assert_left_behind);
         stop.store(true, Ordering::Relaxed);
     });
 }
 
 /// Configures a node that gets its certificates from the cluster's own CA.
-fn entered(node: &Node) {
+fn use_cluster_ca(node: &Node) {
     let ip = node.http.ip();
     let text = format!(
         "[node]\nname = {:?}\n[storage]\ndata_dir = {:?}\nstate_dir = {:?}\nmap_size = \"1GiB\"\nlog_prealloc = \"1MiB\"\n\
@@ -221,7 +223,7 @@ fn entered(node: &Node) {
 fn post<T: serde::de::DeserializeOwned>(node: &Node, path: &str, body: &str) -> T {
     wait_until(&format!("{} takes {path}", node.name), || {
         let reply = node.client().request("POST", path, body.as_bytes()).map_err(|error| error.to_string())?;
-        so(reply.status == 200, reply.to_string())?;
+        ensure(reply.status == 200, reply.to_string())?;
         Ok(reply.json())
     })
 }
@@ -237,10 +239,10 @@ fn join(first: &Node, others: &[Node]) {
 }
 
 #[test]
-fn a_cluster_with_an_authority_of_its_own_continues_and_refuses_its_old_certificates() {
+fn a_cluster_with_a_ca_of_its_own_continues_and_refuses_its_old_certificates() {
     let cluster = Cluster::prepare(Options { nodes: 3, ..Options::default() });
     let [survivor, others @ ..] = cluster.nodes.as_slice() else { panic!("three nodes") };
-    cluster.nodes.iter().for_each(entered);
+    cluster.nodes.iter().for_each(use_cluster_ca);
     cluster.nodes.iter().for_each(Node::start);
     let _: JoinedResponse = post(survivor, "/v1/cluster/init", "");
     join(survivor, others);
@@ -250,7 +252,7 @@ fn a_cluster_with_an_authority_of_its_own_continues_and_refuses_its_old_certific
     cluster.nodes.iter().for_each(Node::kill9);
     recover(&cluster, survivor);
     others.iter().for_each(Node::start);
-    others.iter().for_each(is_left_behind);
+    others.iter().for_each(assert_left_behind);
     others.iter().for_each(Node::wipe);
     others.iter().for_each(Node::start);
     join(survivor, others);

@@ -4,8 +4,8 @@ use crate::support::archives::put;
 use crate::support::cluster::Disk;
 use crate::support::ctl::konsulctl as program;
 use crate::support::members::wait_audited;
-use crate::support::wait::so;
-use crate::support::{Cluster, Node, Options, ask, entered, konsulctl, mount, skip, wait_until};
+use crate::support::wait::ensure;
+use crate::support::{Cluster, Node, Options, joined_cluster, konsulctl, mount, send_as, skip, wait_until};
 use konsul_api::archive::ArchiveInfo;
 use konsul_api::problems::Problems;
 use rustix::process::{Pid, Signal, kill_process};
@@ -14,8 +14,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-const REFUSED: i32 = 3;
-const INTERRUPTED: i32 = 130;
+const EXIT_REFUSED: i32 = 3;
+const EXIT_INTERRUPTED: i32 = 130;
 
 /// What a command asks of the service manager, which this test plays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,13 +31,13 @@ struct Recover<'n> {
 }
 
 /// The file that exists while the command waits for this step.
-fn request(node: &Node, step: Step) -> PathBuf {
+fn step_file(node: &Node, step: Step) -> PathBuf {
     node.config.with_extension(format!("{step:?}"))
 }
 
 impl<'n> Recover<'n> {
-    fn on(node: &'n Node, line: &str) -> Recover<'n> {
-        let waits = |step| format!(": >{0:?}; while [ -e {0:?} ]; do sleep 0.05; done", request(node, step));
+    fn start(node: &'n Node, line: &str) -> Recover<'n> {
+        let waits = |step| format!(": >{0:?}; while [ -e {0:?} ]; do sleep 0.05; done", step_file(node, step));
         let mut command = Command::new(program());
         command.env("KONSUL_HTTP_ADDR", format!("http://{}", node.http)).arg("recover").args(line.split(' '));
         command.arg("--config").arg(&node.config).args(["--stop", &waits(Step::Stop), "--start", &waits(Step::Start)]);
@@ -48,8 +48,8 @@ impl<'n> Recover<'n> {
     /// Waits for the next step. `None`: the command has ended.
     fn next_step(&mut self) -> Option<Step> {
         wait_until("the next step of the command", || {
-            let step = [Step::Stop, Step::Start].into_iter().find(|step| request(self.node, *step).exists());
-            so(step.is_some() || self.child.try_wait().unwrap().is_some(), "it runs").map(|()| step)
+            let step = [Step::Stop, Step::Start].into_iter().find(|step| step_file(self.node, *step).exists());
+            ensure(step.is_some() || self.child.try_wait().unwrap().is_some(), "it runs").map(|()| step)
         })
     }
 
@@ -59,12 +59,12 @@ impl<'n> Recover<'n> {
             (Step::Start, false) => self.node.start(),
             (Step::Stop, false) | (Step::Start, true) => {}
         }
-        fs::remove_file(request(self.node, step)).unwrap();
+        fs::remove_file(step_file(self.node, step)).unwrap();
     }
 
     /// Performs the remaining steps, and checks the exit code and the output. Returns these steps.
     #[track_caller]
-    fn ends(mut self, code: i32, words: &str) -> Vec<Step> {
+    fn assert_exit(mut self, code: i32, words: &str) -> Vec<Step> {
         let mut steps = Vec::new();
         while let Some(step) = self.next_step() {
             self.perform(step);
@@ -82,7 +82,7 @@ impl<'n> Recover<'n> {
             self.perform(Step::Stop);
         }
         self.child.kill().unwrap();
-        let removed = fs::remove_file(request(self.node, Step::Start));
+        let removed = fs::remove_file(step_file(self.node, Step::Start));
         let output = self.child.wait_with_output().unwrap();
         assert!(removed.is_ok(), "{}", String::from_utf8_lossy(&output.stderr));
     }
@@ -90,14 +90,14 @@ impl<'n> Recover<'n> {
 
 /// Checks that the command is refused with these words, and neither stops nor starts the node.
 #[track_caller]
-fn is_refused(node: &Node, line: &str, words: &str) {
-    assert_eq!(Recover::on(node, line).ends(REFUSED, words), [], "recover {line} on {}", node.name);
+fn assert_refused(node: &Node, line: &str, words: &str) {
+    assert_eq!(Recover::start(node, line).assert_exit(EXIT_REFUSED, words), [], "recover {line} on {}", node.name);
 }
 
 fn wait_for(node: &Node, path: &str, words: &str) {
     wait_until(&format!("{path} on {} has {words:?}", node.name), || {
         let reply = node.get(path).map_err(|error| error.to_string())?;
-        so(reply.status == 200 && reply.text().contains(words), reply.to_string())
+        ensure(reply.status == 200 && reply.text().contains(words), reply.to_string())
     });
 }
 
@@ -105,31 +105,31 @@ fn wait_for(node: &Node, path: &str, words: &str) {
 fn wait_leaderless(node: &Node) {
     wait_until(&format!("{} has no leader", node.name), || {
         let status = node.status()?;
-        so(!status.members.is_empty() && status.leader.is_none(), format!("{status:?}"))
+        ensure(!status.members.is_empty() && status.leader.is_none(), format!("{status:?}"))
     });
 }
 
 /// Starts the voters n1 to n3, and the learners n4 and n5. A service is registered on n5.
 fn two_sites() -> Cluster {
-    let cluster = entered(Options { nodes: 3, spare: 2, ..Options::default() });
+    let cluster = joined_cluster(Options { nodes: 3, spare: 2, ..Options::default() });
     for learner in &cluster.spare {
         learner.start();
-        learner.wait_waiting();
-        let token = konsulctl::done(&cluster.nodes[0], "cluster generate-token --role learner");
-        konsulctl::done(learner, &format!("cluster join {token}"));
+        learner.wait_joinable();
+        let token = konsulctl::run_ok(&cluster.nodes[0], "cluster generate-token --role learner");
+        konsulctl::run_ok(learner, &format!("cluster join {token}"));
         wait_until("the learner has the sealing key", || {
-            so(learner.data_dir.join("secrets/sealing.key").exists(), "no")
+            ensure(learner.data_dir.join("secrets/sealing.key").exists(), "no")
         });
     }
     wait_until("n5 registers a service", || {
-        let reply = ask(&cluster.spare[1], "", "PUT /v1/agent/service/register", r#"{"Name":"web","Port":80}"#);
-        so(reply.status == 200, reply.to_string())
+        let reply = send_as(&cluster.spare[1], "", "PUT /v1/agent/service/register", r#"{"Name":"web","Port":80}"#);
+        ensure(reply.status == 200, reply.to_string())
     });
     cluster
 }
 
 #[test]
-fn mistakes_in_a_take_over_are_refused_or_end_right() {
+fn mistakes_in_a_take_over_are_refused_or_harmless() {
     let cluster = two_sites();
     let ([n1, ..], [n4, n5]) = (cluster.nodes.as_slice(), cluster.spare.as_slice()) else { panic!("two sites") };
     let run = format!("run --dead n1 --dead n2 --dead n3 --cluster {}", n1.status().unwrap().cluster_id);
@@ -138,39 +138,39 @@ fn mistakes_in_a_take_over_are_refused_or_end_right() {
     n5.terminate();
     assert!(n1.client().put("late", "", b"kept").unwrap().is_true());
     wait_for(n4, "/v1/kv/late?raw&stale", "kept");
-    is_refused(n5, &run, "would stop n1, n2, n3 for good");
+    assert_refused(n5, &run, "would stop n1, n2, n3 for good");
 
     cluster.nodes.iter().for_each(Node::kill9);
     wait_leaderless(n4);
     let moved = konsulctl::run(n4, "cluster move n4 --force");
     assert!(String::from_utf8_lossy(&moved.stderr).contains("take over: sudo konsulctl recover run"), "{moved:?}");
-    is_refused(n4, &run, "then add --dead n5");
+    assert_refused(n4, &run, "then add --dead n5");
     n5.start();
     wait_leaderless(n5);
-    is_refused(n5, &run, "run this on n4");
+    assert_refused(n5, &run, "run this on n4");
     let (key, elsewhere) = (n4.data_dir.join("secrets/sealing.key"), cluster.dir.join("sealing.key"));
     fs::rename(&key, &elsewhere).unwrap();
-    is_refused(n4, &run, "n4 lacks the sealing key");
+    assert_refused(n4, &run, "n4 lacks the sealing key");
     fs::rename(&elsewhere, &key).unwrap();
-    assert_eq!(Recover::on(n4, "run --dry-run").ends(0, "n3 could not be asked"), []);
+    assert_eq!(Recover::start(n4, "run --dry-run").assert_exit(0, "n3 could not be asked"), []);
 
     on_two_hosts_at_once(n4, n5, &run);
     interrupted_at_each_step(n4, n5, &run);
-    is_refused(n4, &run, "nothing has to be recovered\n");
-    is_refused(n5, &run, "continues on n4");
+    assert_refused(n4, &run, "nothing has to be recovered\n");
+    assert_refused(n5, &run, "continues on n4");
     rejoins(n4, n1, n5);
     wait_for(n5, "/v1/kv/late?raw", "kept");
     wait_for(n4, "/v1/health/service/web?passing", "n5");
 }
 
 fn on_two_hosts_at_once(n4: &Node, n5: &Node, run: &str) {
-    let mut both = [Recover::on(n4, run), Recover::on(n5, &format!("{run} --allow-lost-writes"))];
+    let mut both = [Recover::start(n4, run), Recover::start(n5, &format!("{run} --allow-lost-writes"))];
     both.iter_mut().for_each(|one| assert_eq!(one.next_step(), Some(Step::Stop)));
     n5.terminate();
     both.iter().for_each(|one| one.perform(Step::Stop));
     both.iter_mut().for_each(|one| assert_eq!(one.next_step(), Some(Step::Start)));
     for one in both {
-        one.ends(REFUSED, "another take-over may have begun");
+        one.assert_exit(EXIT_REFUSED, "another take-over may have begun");
     }
     wait_leaderless(n4);
     wait_leaderless(n5);
@@ -179,29 +179,29 @@ fn on_two_hosts_at_once(n4: &Node, n5: &Node, run: &str) {
 fn interrupted_at_each_step(n4: &Node, n5: &Node, run: &str) {
     n5.terminate();
     let run = format!("{run} --dead n5");
-    let mut first = Recover::on(n4, &run);
+    let mut first = Recover::start(n4, &run);
     assert_eq!(first.next_step(), Some(Step::Stop));
     kill_process(Pid::from_child(&first.child), Signal::INT).unwrap();
-    assert_eq!(first.ends(INTERRUPTED, "interrupted"), [Step::Stop, Step::Start]);
+    assert_eq!(first.assert_exit(EXIT_INTERRUPTED, "interrupted"), [Step::Stop, Step::Start]);
     wait_leaderless(n4);
     // A run that is killed after its copy leaves this directory.
     fs::create_dir(n4.data_dir.join("before-recovery-e1")).unwrap();
-    Recover::on(n4, &run).kill_before_the_start();
-    assert_eq!(Recover::on(n4, &run).ends(0, "the node leads"), [Step::Start]);
+    Recover::start(n4, &run).kill_before_the_start();
+    assert_eq!(Recover::start(n4, &run).assert_exit(0, "the node leads"), [Step::Start]);
 }
 
 fn rejoins(survivor: &Node, n1: &Node, n5: &Node) {
-    let rejoin = || format!("rejoin {}", konsulctl::done(survivor, "cluster generate-token --role learner"));
+    let rejoin = || format!("rejoin {}", konsulctl::run_ok(survivor, "cluster generate-token --role learner"));
     let is_marked = |node: &Node| node.data_dir.join("SET_ASIDE").exists();
     let for_one_host = rejoin();
     survivor.terminate();
-    is_refused(survivor, &for_one_host, "names no host other than this one");
+    assert_refused(survivor, &for_one_host, "names no host other than this one");
     assert!(!is_marked(survivor));
     survivor.start();
     wait_for(survivor, "/v1/kv/late?raw", "kept");
 
     // Interrupted before the data is set aside, and after it.
-    Recover::on(n1, &for_one_host).kill_before_the_start();
+    Recover::start(n1, &for_one_host).kill_before_the_start();
     survivor.terminate();
     n1.start();
     n1.wait_log(&["moved aside"]);
@@ -209,16 +209,16 @@ fn rejoins(survivor: &Node, n1: &Node, n5: &Node) {
     n1.kill9();
     survivor.start();
     wait_for(survivor, "/v1/kv/late?raw", "kept");
-    Recover::on(n1, &for_one_host).ends(0, "n1 is a member again");
+    Recover::start(n1, &for_one_host).assert_exit(0, "n1 is a member again");
 
-    is_refused(n5, &for_one_host, "already used");
+    assert_refused(n5, &for_one_host, "already used");
     assert!(!is_marked(n5));
-    Recover::on(n5, &rejoin()).ends(0, "Discarded: no write of this host");
+    Recover::start(n5, &rejoin()).assert_exit(0, "Discarded: no write of this host");
 }
 
 #[test]
 fn two_take_overs_are_reported_and_the_writes_of_the_side_that_is_given_up_are_listed() {
-    let cluster = entered(Options { nodes: 3, ..Options::default() });
+    let cluster = joined_cluster(Options { nodes: 3, ..Options::default() });
     let [n1, n2, n3] = cluster.nodes.as_slice() else { panic!("three nodes") };
     let id = n1.status().unwrap().cluster_id;
     put(n1, "color", "before");
@@ -230,10 +230,10 @@ fn two_take_overs_are_reported_and_the_writes_of_the_side_that_is_given_up_are_l
 
     // Each host takes over while the other one is off.
     let of_n2 = format!("run --dead n1 --dead n3 --cluster {id}");
-    Recover::on(n2, &of_n2).kill_before_the_start();
-    Recover::on(n1, &format!("run --dead n2 --dead n3 --cluster {id}")).ends(0, "the node leads");
-    is_refused(n2, &of_n2, "continues on n1");
-    Recover::on(n2, &format!("{of_n2} --allow-two-clusters")).ends(0, "the node leads");
+    Recover::start(n2, &of_n2).kill_before_the_start();
+    Recover::start(n1, &format!("run --dead n2 --dead n3 --cluster {id}")).assert_exit(0, "the node leads");
+    assert_refused(n2, &of_n2, "continues on n1");
+    Recover::start(n2, &format!("{of_n2} --allow-two-clusters")).assert_exit(0, "the node leads");
     wait_audited(n1, "cluster.recover", &["n1", "excluded members: 2"]);
     put(n1, "color", "one");
     put(n2, "color", "two");
@@ -241,21 +241,22 @@ fn two_take_overs_are_reported_and_the_writes_of_the_side_that_is_given_up_are_l
     wait_for(n2, "/v1/cluster/problems", "recover rejoin --allow-lost-writes");
     a_restore_follows_one_side(&cluster, [(n1, "one"), (n2, "two")]);
 
-    let rejoin = format!("rejoin {}", konsulctl::done(n1, "cluster generate-token --role learner --uses 2"));
-    is_refused(n2, &rejoin, "override: --allow-lost-writes");
-    Recover::on(n2, &format!("{rejoin} --allow-lost-writes")).ends(0, "Discarded: at least 1 write of this host");
-    assert_eq!(discarded(n2), [r#""set" "color" "dHdv""#]);
-    Recover::on(n3, &rejoin).ends(0, "Discarded: 1 write of this host, listed in");
-    assert_eq!(discarded(n3), [r#""set" "late" "bG9zdA==""#]);
+    let rejoin = format!("rejoin {}", konsulctl::run_ok(n1, "cluster generate-token --role learner --uses 2"));
+    assert_refused(n2, &rejoin, "override: --allow-lost-writes");
+    Recover::start(n2, &format!("{rejoin} --allow-lost-writes"))
+        .assert_exit(0, "Discarded: at least 1 write of this host");
+    assert_eq!(discarded_writes(n2), [r#""set" "color" "dHdv""#]);
+    Recover::start(n3, &rejoin).assert_exit(0, "Discarded: 1 write of this host, listed in");
+    assert_eq!(discarded_writes(n3), [r#""set" "late" "bG9zdA==""#]);
     wait_for(n2, "/v1/kv/color?raw", "one");
     // A repetition does not deny the loss.
     n3.terminate();
     wait_for(n1, "/v1/health/state/critical", "n3");
-    let again = format!("rejoin {}", konsulctl::done(n1, "cluster generate-token --role learner"));
-    Recover::on(n3, &again).ends(0, "an earlier run has listed");
+    let again = format!("rejoin {}", konsulctl::run_ok(n1, "cluster generate-token --role learner"));
+    Recover::start(n3, &again).assert_exit(0, "an earlier run has listed");
     wait_until("the split has ended", || {
         let found: Problems = n2.get("/v1/cluster/problems").map_err(|error| error.to_string())?.json();
-        so(found.problems.iter().all(|problem| problem.id != "split"), found.headline)
+        ensure(found.problems.iter().all(|problem| problem.id != "split"), found.headline)
     });
 }
 
@@ -265,7 +266,7 @@ fn a_take_over_does_not_end_a_majority_that_has_returned_and_the_last_copy_can_t
     let ([n1, ..], [n4, n5]) = (cluster.nodes.as_slice(), cluster.spare.as_slice()) else { panic!("two sites") };
     let run = format!("run --dead n1 --dead n2 --dead n3 --cluster {}", n1.status().unwrap().cluster_id);
     let (on_n4, on_n5) = (format!("{run} --dead n5"), format!("{run} --dead n4"));
-    let rejoin = |to: &Node| format!("rejoin {}", konsulctl::done(to, "cluster generate-token --role learner"));
+    let rejoin = |to: &Node| format!("rejoin {}", konsulctl::run_ok(to, "cluster generate-token --role learner"));
     n5.terminate();
     put(n1, "color", "before");
     wait_for(n4, "/v1/kv/color?raw&stale", "before");
@@ -273,14 +274,14 @@ fn a_take_over_does_not_end_a_majority_that_has_returned_and_the_last_copy_can_t
     // The first site returns between an interrupted command and its repetition.
     cluster.nodes.iter().for_each(Node::kill9);
     wait_leaderless(n4);
-    Recover::on(n4, &on_n4).kill_before_the_start();
+    Recover::start(n4, &on_n4).kill_before_the_start();
     cluster.nodes.iter().for_each(Node::start);
     wait_for(n1, "/v1/kv/color?raw", "before");
     put(n1, "color", "later");
-    is_refused(n4, &on_n4, "answered with newer writes");
+    assert_refused(n4, &on_n4, "answered with newer writes");
     let line = rejoin(n1);
-    is_refused(n4, &line, "only voter of its cluster");
-    Recover::on(n4, &format!("{line} --allow-lost-writes")).ends(0, "Discarded: no write of this host");
+    assert_refused(n4, &line, "only voter of its cluster");
+    Recover::start(n4, &format!("{line} --allow-lost-writes")).assert_exit(0, "Discarded: no write of this host");
     wait_for(n4, "/v1/kv/color?raw&stale", "later");
 
     // The survivor is lost before the other learner has joined it.
@@ -288,20 +289,21 @@ fn a_take_over_does_not_end_a_majority_that_has_returned_and_the_last_copy_can_t
     wait_for(n5, "/v1/kv/color?raw&stale", "later");
     cluster.nodes.iter().for_each(Node::kill9);
     wait_leaderless(n4);
-    Recover::on(n4, &format!("{run} --allow-lost-writes")).ends(0, "the node leads");
-    n5.ended();
+    Recover::start(n4, &format!("{run} --allow-lost-writes")).assert_exit(0, "the node leads");
+    n5.wait_exit();
     n4.kill9();
-    is_refused(n5, &on_n5, "--allow-two-clusters");
-    Recover::on(n5, &format!("{on_n5} --allow-two-clusters")).ends(0, "the node leads");
+    assert_refused(n5, &on_n5, "--allow-two-clusters");
+    Recover::start(n5, &format!("{on_n5} --allow-two-clusters")).assert_exit(0, "the node leads");
     wait_for(n5, "/v1/kv/color?raw", "later");
 }
 
 #[test]
 fn the_last_copy_keeps_serving_after_a_foreign_token_and_with_a_full_disk() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         return skip(&why);
     }
-    let cluster = entered(Options { nodes: 3, spare: 1, disk: Disk::Each(mount::small), ..Options::default() });
+    let cluster =
+        joined_cluster(Options { nodes: 3, spare: 1, disk: Disk::PerNode(mount::small_tmpfs), ..Options::default() });
     let ([n1, n2, n3], [new]) = (cluster.nodes.as_slice(), cluster.spare.as_slice()) else { panic!("four hosts") };
     let run = format!("run --dead n2 --cluster {}", n1.status().unwrap().cluster_id);
     put(n1, "color", "kept");
@@ -309,13 +311,16 @@ fn the_last_copy_keeps_serving_after_a_foreign_token_and_with_a_full_disk() {
     n2.kill9();
     n3.kill9();
     wait_leaderless(n1);
-    is_refused(n1, &run, "start its node there");
+    assert_refused(n1, &run, "start its node there");
 
     new.start();
-    new.wait_waiting();
+    new.wait_joinable();
     konsulctl::form(new);
-    let rejoin = format!("rejoin {}", konsulctl::done(new, "cluster generate-token"));
-    assert_eq!(Recover::on(n1, &rejoin).ends(REFUSED, "perhaps its last copy"), [Step::Stop, Step::Start]);
+    let rejoin = format!("rejoin {}", konsulctl::run_ok(new, "cluster generate-token"));
+    assert_eq!(
+        Recover::start(n1, &rejoin).assert_exit(EXIT_REFUSED, "perhaps its last copy"),
+        [Step::Stop, Step::Start]
+    );
     assert_eq!(new.status().unwrap().members.len(), 1);
     wait_leaderless(n1);
 
@@ -323,18 +328,18 @@ fn the_last_copy_keeps_serving_after_a_foreign_token_and_with_a_full_disk() {
     let filler = n1.data_dir.join("filler");
     let fill = || std::io::copy(&mut std::io::repeat(1), &mut fs::File::create(&filler).unwrap()).unwrap_err();
     fill();
-    is_refused(n1, "run --dry-run", "Free at least");
-    is_refused(n1, &run, "Free at least");
+    assert_refused(n1, "run --dry-run", "Free at least");
+    assert_refused(n1, &run, "Free at least");
     wait_for(n1, "/v1/kv/color?raw&stale", "kept");
     fs::remove_file(&filler).unwrap();
-    Recover::on(n1, &run).ends(0, "the node leads");
-    Recover::on(n1, &format!("{rejoin} --allow-lost-writes")).ends(0, "it joins another cluster");
+    Recover::start(n1, &run).assert_exit(0, "the node leads");
+    Recover::start(n1, &format!("{rejoin} --allow-lost-writes")).assert_exit(0, "it joins another cluster");
 }
 
 /// `sides`: the leader of each side, with its value of the key `color`.
 fn a_restore_follows_one_side(cluster: &Cluster, sides: [(&Node, &str); 2]) {
     let (place, node) = (cluster.dir.join("backups").display().to_string(), sides[0].0);
-    let saved = sides.map(|(node, _)| konsulctl::done(node, &format!("snapshot save --to {place} --json")));
+    let saved = sides.map(|(node, _)| konsulctl::run_ok(node, &format!("snapshot save --to {place} --json")));
     let unclear = [
         (format!("snapshot restore {place} --yes"), "choose one with --of-epoch"),
         (format!("snapshot rollback --from {place} --dry-run"), "specify an archive"),
@@ -342,18 +347,18 @@ fn a_restore_follows_one_side(cluster: &Cluster, sides: [(&Node, &str); 2]) {
     for (line, words) in unclear {
         let output = konsulctl::run(node, &line);
         let why = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(REFUSED) && why.contains(words), "{line}: {output:?}");
+        assert!(output.status.code() == Some(EXIT_REFUSED) && why.contains(words), "{line}: {output:?}");
     }
-    konsulctl::done(node, &format!("snapshot prune {place} --keep-last 1"));
+    konsulctl::run_ok(node, &format!("snapshot prune {place} --keep-last 1"));
     for (saved, (_, color)) in saved.iter().zip(sides) {
         let ArchiveInfo { epoch, index, .. } = serde_json::from_str(saved).unwrap();
         let line = format!("snapshot get {place} color --at-index {index} --of-epoch {epoch}");
-        assert_eq!(konsulctl::done(node, &line), color);
+        assert_eq!(konsulctl::run_ok(node, &line), color);
     }
 }
 
 /// Returns operation, key and value of each write that a rejoin has listed.
-fn discarded(node: &Node) -> Vec<String> {
+fn discarded_writes(node: &Node) -> Vec<String> {
     let mut files = fs::read_dir(&node.data_dir).unwrap().map(|entry| entry.unwrap().path());
     let file = files.find(|path| path.extension().is_some_and(|extension| extension == "jsonl")).unwrap();
     let described = |write: Value| format!("{} {} {}", write["op"], write["key"], write["value"]);

@@ -15,14 +15,14 @@ fn wait_count(node: &Node, of: &str, result: &str, wanted: f64) {
 }
 
 #[test]
-fn a_reload_changes_some_keys_names_the_waiting_ones_and_is_refused_as_a_whole() {
+fn a_reload_is_atomic_applies_live_settings_and_names_those_that_need_a_restart() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let put = |bytes: usize| node.client().put("k", "", &vec![b'v'; bytes]).unwrap().status;
     assert_eq!(put(4096), 200);
     node.replace_in_config("[http]\n", "[http]\nvalue_bytes_max = \"1KiB\"\ndatacenter = \"dc9\"\n");
     node.replace_in_config("[log]\n", "[log]\nlevel = \"debug\"\n");
-    node.hang_up();
+    node.sighup();
     wait_count(node, "configuration", "ok", 1.0);
     assert_eq!((put(1024), put(1025)), (200, 413));
     node.wait_log(&["configuration reloaded", "http.value_bytes_max log.level"]);
@@ -31,25 +31,25 @@ fn a_reload_changes_some_keys_names_the_waiting_ones_and_is_refused_as_a_whole()
     // An error in one key prevents the valid changes as well.
     node.replace_in_config("value_bytes_max = \"1KiB\"", "value_bytes_max = \"2KiB\"");
     node.replace_in_config("level = \"debug\"", "level = \"loud\"");
-    node.hang_up();
+    node.sighup();
     wait_count(node, "configuration", "refused", 1.0);
     node.wait_log(&["the previous one stays in use", "`log.level`", "n1.toml:"]);
     assert_eq!((put(1024), put(1025)), (200, 413));
     node.replace_in_config("level = \"loud\"", "level = \"info\"");
-    node.hang_up();
+    node.sighup();
     wait_count(node, "configuration", "ok", 2.0);
     assert_eq!((put(2048), put(2049)), (200, 413));
 }
 
 /// Returns the expiry of the certificate that the node presents to others.
-fn ends(node: &Node) -> Result<String, String> {
+fn cert_expiry(node: &Node) -> Result<String, String> {
     let certificate = node.status()?.node.certificate;
     certificate.map(|own| own.not_after).ok_or_else(|| "no certificate".to_owned())
 }
 
-fn wait_ends(node: &Node, year: &str) {
+fn wait_cert_expiry(node: &Node, year: &str) {
     wait_until(&format!("{} shows a certificate until {year}", node.name), || {
-        let end = ends(node)?;
+        let end = cert_expiry(node)?;
         if end.starts_with(year) { Ok(()) } else { Err(end) }
     });
 }
@@ -61,7 +61,7 @@ fn changed_certificate_files_come_into_use_and_broken_ones_do_not_without_a_fail
     storm.wait_progress(50);
     let node = &cluster.nodes[1];
     let (address, cert) = (node.http.ip(), cluster.dir.join("n2.pem"));
-    assert!(ends(node).unwrap().starts_with("2090"));
+    assert!(cert_expiry(node).unwrap().starts_with("2090"));
     assert!(node.metric("konsul_tls_cert_not_after_timestamp_seconds", "cert=\"node\"").unwrap() > 3.7e9);
     assert!(node.metric("konsul_tls_cert_not_after_timestamp_seconds", "cert=\"authority\"").unwrap() > 3.7e9);
 
@@ -73,7 +73,7 @@ fn changed_certificate_files_come_into_use_and_broken_ones_do_not_without_a_fail
     let health = node.get("/health/ready").unwrap();
     assert!(health.status == 200 && health.text().contains("n2.pem is not PEM"), "{health}");
     assert!(node.status().unwrap().node.warnings[0].contains("n2.pem is not PEM"));
-    node.hang_up();
+    node.sighup();
     wait_count(node, "configuration", "refused", 1.0);
     node.wait_log(&["the previous one stays in use", "n2.pem is not PEM"]);
     storm.wait_progress(50);
@@ -85,7 +85,7 @@ fn changed_certificate_files_come_into_use_and_broken_ones_do_not_without_a_fail
 
     // All nodes get new certificates: one notices by itself, the others after a signal and with other file paths.
     certs::issue(&cluster.dir, "n2", address, 2091);
-    wait_ends(node, "2091");
+    wait_cert_expiry(node, "2091");
     for (at, name) in [(0, "n1"), (2, "n3")] {
         let node = &cluster.nodes[at];
         let moved = cluster.dir.join("moved");
@@ -95,8 +95,8 @@ fn changed_certificate_files_come_into_use_and_broken_ones_do_not_without_a_fail
         for file in [format!("{name}.pem"), format!("{name}.key")] {
             node.replace_in_config(&format!("/{file}\""), &format!("/moved/{file}\""));
         }
-        node.hang_up();
-        wait_ends(node, "2092");
+        node.sighup();
+        wait_cert_expiry(node, "2092");
     }
     // New connections use the new certificates. A restarted node connects to all others.
     cluster.nodes[2].terminate();

@@ -3,19 +3,19 @@
 use crate::support::agents::{join, token_of, wait_status};
 use crate::support::archives::put;
 use crate::support::ctl::konsulctl as program;
-use crate::support::{Cluster, Node, Options, ask, entered, konsulctl};
+use crate::support::{Cluster, Node, Options, joined_cluster, konsulctl, send_as};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 
-const REFUSED: i32 = 3;
-const PARTIAL: i32 = 7;
+const EXIT_REFUSED: i32 = 3;
+const EXIT_PARTIAL: i32 = 7;
 const READ_ALL: &str = r#"key_prefix "" { policy = "read" }"#;
 
 /// Checks the exit code and the output of a command.
 #[track_caller]
-fn ends(node: &Node, line: &str, code: i32, words: &str) {
+fn assert_exit(node: &Node, line: &str, code: i32, words: &str) {
     let output = konsulctl::run(node, line);
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.code() == Some(code) && text.contains(words), "{line}: {}: {text}", output.status);
@@ -23,52 +23,53 @@ fn ends(node: &Node, line: &str, code: i32, words: &str) {
 
 fn spawn(node: &Node, line: &str) -> Child {
     let mut command = Command::new(program());
-    command.env("KONSUL_HTTP_ADDR", konsulctl::admin(node)).args(line.split(' '));
+    command.env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(node)).args(line.split(' '));
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
 /// Writes this value to two keys.
-fn paint(node: &Node, color: &str) {
+fn write_color(node: &Node, color: &str) {
     for key in ["a", "b"] {
         put(node, key, color);
     }
 }
 
 /// Returns the value of both keys, which a restore never mixes.
-fn color(node: &Node) -> String {
+fn read_color(node: &Node) -> String {
     let [a, b] = ["a", "b"].map(|key| node.client().get(&format!("/v1/kv/{key}?raw")).unwrap().text());
     assert_eq!(a, b);
     a
 }
 
 /// Saves a backup with this value, and returns its file.
-fn save(node: &Node, place: &str, color: &str) -> String {
-    paint(node, color);
+fn save(node: &Node, destination: &str, color: &str) -> String {
+    write_color(node, color);
     let saved: Value =
-        serde_json::from_str(&konsulctl::done(node, &format!("snapshot save --to {place} --json"))).unwrap();
+        serde_json::from_str(&konsulctl::run_ok(node, &format!("snapshot save --to {destination} --json"))).unwrap();
     saved["file"].as_str().unwrap().to_owned()
 }
 
 #[test]
-fn mistakes_in_a_restore_are_refused_or_end_right() {
-    let cluster = entered(Options { nodes: 3, spare: 1, ..Options::default() });
+fn mistakes_in_a_restore_are_refused_or_harmless() {
+    let cluster = joined_cluster(Options { nodes: 3, spare: 1, ..Options::default() });
     let ([n1, n2, n3], [agent]) = (cluster.nodes.as_slice(), cluster.spare.as_slice()) else { panic!("four hosts") };
     join(agent, &token_of(n1));
     wait_status(n1, agent, "serfHealth", "passing");
     agent.kill9();
     let [on_n1, on_n2] = ["n1", "n2"].map(|host| cluster.dir.join(format!("backups-{host}")).display().to_string());
     let (red, blue) = (save(n1, &on_n1, "red"), save(n2, &on_n2, "blue"));
-    let rollback =
-        |place: &str| format!("snapshot rollback --cluster {} --from {place}", n1.status().unwrap().cluster_id);
-    paint(n1, "now");
+    let rollback = |destination: &str| {
+        format!("snapshot rollback --cluster {} --from {destination}", n1.status().unwrap().cluster_id)
+    };
+    write_color(n1, "now");
 
     // On the wrong host, and for the wrong cluster.
-    ends(n1, &rollback(&on_n1), REFUSED, "Run this on the host that saved it");
-    ends(n1, &format!("snapshot restore {on_n1} --dry-run"), 0, "the newer backup of");
-    ends(n1, &format!("snapshot rollback --cluster other --from {on_n2}"), REFUSED, "not other");
+    assert_exit(n1, &rollback(&on_n1), EXIT_REFUSED, "Run this on the host that saved it");
+    assert_exit(n1, &format!("snapshot restore {on_n1} --dry-run"), 0, "the newer backup of");
+    assert_exit(n1, &format!("snapshot rollback --cluster other --from {on_n2}"), EXIT_REFUSED, "not other");
     let empty_host = format!("snapshot restore {blue} --empty-host --config {}", n1.config.display());
-    ends(n1, &empty_host, REFUSED, "already contains the data of a node");
-    assert_eq!(color(n1), "now");
+    assert_exit(n1, &empty_host, EXIT_REFUSED, "already contains the data of a node");
+    assert_eq!(read_color(n1), "now");
 
     // Interrupted after its backup of the current state. A second run must not mistake that backup for the wanted one.
     let mut first = spawn(n2, &rollback(&on_n2));
@@ -76,14 +77,14 @@ fn mistakes_in_a_restore_are_refused_or_end_right() {
     assert!(lines.any(|line| line.unwrap().starts_with("Saved as")));
     first.kill().unwrap();
     first.wait().unwrap();
-    ends(n2, &rollback(&on_n2), REFUSED, &format!("or {blue} for the backup before it"));
-    ends(n2, &format!("{} {blue}", rollback(&on_n2)), 0, "All 3 hold the same state");
-    assert_eq!(color(n1), "blue");
+    assert_exit(n2, &rollback(&on_n2), EXIT_REFUSED, &format!("or {blue} for the backup before it"));
+    assert_exit(n2, &format!("{} {blue}", rollback(&on_n2)), 0, "All 3 hold the same state");
+    assert_eq!(read_color(n1), "blue");
 
     // Twice.
-    ends(n2, &rollback(&on_n2), REFUSED, "to undo that rollback");
-    ends(n3, &format!("snapshot restore {blue} --yes"), 0, "restored");
-    assert_eq!(color(n1), "blue");
+    assert_exit(n2, &rollback(&on_n2), EXIT_REFUSED, "to undo that rollback");
+    assert_exit(n3, &format!("snapshot restore {blue} --yes"), 0, "restored");
+    assert_eq!(read_color(n1), "blue");
 
     on_two_hosts_at_once(&cluster, [(&red, "red"), (&blue, "blue")]);
 
@@ -93,16 +94,16 @@ fn mistakes_in_a_restore_are_refused_or_end_right() {
     let output = konsulctl::run(n1, &format!("{} {red}", rollback(&on_n1)));
     let [out, err] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(out.contains("until they reach a server: n4") && err.contains("not confirmed by n3"), "{out}{err}");
-    assert_eq!((output.status.code(), color(n1).as_str()), (Some(PARTIAL), "red"));
+    assert_eq!((output.status.code(), read_color(n1).as_str()), (Some(EXIT_PARTIAL), "red"));
     n3.start();
     cluster.wait_healthy();
-    konsulctl::done(n1, "acl enable --watch");
-    ends(n1, "acl refusals", PARTIAL, "these agents are silent: n4");
+    konsulctl::run_ok(n1, "acl enable --watch");
+    assert_exit(n1, "acl refusals", EXIT_PARTIAL, "these agents are silent: n4");
 }
 
 /// `archives`: the file and its value, for the first two nodes.
 fn on_two_hosts_at_once(cluster: &Cluster, archives: [(&str, &str); 2]) {
-    paint(&cluster.nodes[0], "now");
+    write_color(&cluster.nodes[0], "now");
     let restore = |at: usize| spawn(&cluster.nodes[at], &format!("snapshot restore {} --yes", archives[at].0));
     let mut restored = Vec::new();
     for (child, (_, color)) in [restore(0), restore(1)].into_iter().zip(archives) {
@@ -114,15 +115,15 @@ fn on_two_hosts_at_once(cluster: &Cluster, archives: [(&str, &str); 2]) {
             assert!(output.status.code() == Some(1) && why.contains("start it again"), "{output:?}");
         }
     }
-    assert!(restored.contains(&color(&cluster.nodes[0])), "{restored:?}");
+    assert!(restored.contains(&read_color(&cluster.nodes[0])), "{restored:?}");
     cluster.assert_digests_equal();
 }
 
 /// Creates a policy, and a token with it. Returns the accessor and the secret.
 fn token_with(node: &Node, root: &str, policy: &Value) -> [String; 2] {
-    assert_eq!(ask(node, root, "PUT /v1/acl/policy", &policy.to_string()).status, 200);
+    assert_eq!(send_as(node, root, "PUT /v1/acl/policy", &policy.to_string()).status, 200);
     let body = json!({ "Policies": [{ "Name": policy["Name"] }] });
-    let token: Value = ask(node, root, "PUT /v1/acl/token", &body.to_string()).json();
+    let token: Value = send_as(node, root, "PUT /v1/acl/token", &body.to_string()).json();
     ["AccessorID", "SecretID"].map(|name| token[name].as_str().unwrap().to_owned())
 }
 
@@ -130,41 +131,46 @@ fn token_with(node: &Node, root: &str, policy: &Value) -> [String; 2] {
 fn a_restore_names_deleted_policies_and_tokens_and_brings_back_only_the_chosen_ones() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    paint(node, "red");
-    let root = konsulctl::done(node, "acl enable");
+    write_color(node, "red");
+    let root = konsulctl::run_ok(node, "acl enable");
     let [accessor, secret] = token_with(node, &root, &json!({ "Name": "app", "Rules": READ_ALL }));
     let [revoked, revoked_secret] = token_with(node, &root, &json!({ "Name": "old", "Rules": READ_ALL }));
-    let role: Value = ask(node, &root, "PUT /v1/acl/role", r#"{"Name":"team"}"#).json();
+    let role: Value = send_as(node, &root, "PUT /v1/acl/role", r#"{"Name":"team"}"#).json();
     let file = cluster.dir.join("a.kbs").display().to_string();
-    konsulctl::done(node, &format!("snapshot save {file}"));
+    konsulctl::run_ok(node, &format!("snapshot save {file}"));
     let changed = format!("PUT /v1/acl/role/{}", role["ID"].as_str().unwrap());
-    assert_eq!(ask(node, &root, &changed, r#"{"Name":"team","Description":"new"}"#).status, 200);
+    assert_eq!(send_as(node, &root, &changed, r#"{"Name":"team","Description":"new"}"#).status, 200);
     for line in ["kv put a blue", "acl policy delete app", "acl policy delete old"] {
-        konsulctl::done(node, line);
+        konsulctl::run_ok(node, line);
     }
     for token in [&accessor, &revoked] {
-        konsulctl::done(node, &format!("acl token delete {token}"));
+        konsulctl::run_ok(node, &format!("acl token delete {token}"));
     }
     token_with(node, &root, &json!({ "Name": "old", "Rules": "" }));
 
-    let plan = konsulctl::done(node, &format!("snapshot restore {file} --dry-run"));
+    let plan = konsulctl::run_ok(node, &format!("snapshot restore {file} --dry-run"));
     for words in ["Newest write: ", "now: policies", "policy:app (deleted)", "role:team (changed)", accessor.as_str()] {
         assert!(plan.contains(words), "{plan}");
     }
     let only = format!("snapshot restore {file} --only token:{accessor} --only policy:app --only role:team");
-    ends(node, &only, 2, "use --yes");
-    ends(node, &format!("snapshot restore {file} --only token:{accessor} --yes"), REFUSED, "add `--only policy:app`");
-    ends(node, &format!("{only} --dry-run"), 0, "Would restore these");
-    ends(node, &format!("{only} --only app --yes"), REFUSED, "the archive has no app");
-    ends(node, &format!("{only} --only policy:old --yes"), REFUSED, "rename or delete that one");
+    assert_exit(node, &only, 2, "use --yes");
+    assert_exit(
+        node,
+        &format!("snapshot restore {file} --only token:{accessor} --yes"),
+        EXIT_REFUSED,
+        "add `--only policy:app`",
+    );
+    assert_exit(node, &format!("{only} --dry-run"), 0, "Would restore these");
+    assert_exit(node, &format!("{only} --only app --yes"), EXIT_REFUSED, "the archive has no app");
+    assert_exit(node, &format!("{only} --only policy:old --yes"), EXIT_REFUSED, "rename or delete that one");
     let path = format!("/v1/cluster/archive/acl?only=policy:app&token={root}");
     let remote = node.client().request("PUT", &path, &fs::read(&file).unwrap()).unwrap();
     assert!(remote.status == 403 && remote.text().contains("only administrators"), "{remote}");
-    assert_eq!(ask(node, &secret, "GET /v1/kv/a?raw", "").status, 403);
-    ends(node, &format!("{only} --yes"), 0, "Restored these");
-    assert_eq!(ask(node, &secret, "GET /v1/kv/a?raw", "").text(), "blue");
-    assert_eq!(ask(node, &revoked_secret, "GET /v1/acl/token/self", "").status, 403);
-    ends(node, &format!("{only} --yes"), 0, "nothing was changed");
+    assert_eq!(send_as(node, &secret, "GET /v1/kv/a?raw", "").status, 403);
+    assert_exit(node, &format!("{only} --yes"), 0, "Restored these");
+    assert_eq!(send_as(node, &secret, "GET /v1/kv/a?raw", "").text(), "blue");
+    assert_eq!(send_as(node, &revoked_secret, "GET /v1/acl/token/self", "").status, 403);
+    assert_exit(node, &format!("{only} --yes"), 0, "nothing was changed");
 }
 
 #[test]
@@ -172,69 +178,81 @@ fn a_new_cluster_gets_neither_its_own_empty_backup_nor_another_datacenter_silent
     const NAME: &str = "datacenter = \"fra1\"\n";
     let first = Cluster::with(Options { nodes: 1, http: NAME, ..Options::default() });
     let lost = &first.nodes[0];
-    let place = first.dir.join("backups").display().to_string();
-    let without_acl = save(lost, &place, "red");
-    let root = konsulctl::done(lost, "acl enable");
+    let destination = first.dir.join("backups").display().to_string();
+    let without_acl = save(lost, &destination, "red");
+    let root = konsulctl::run_ok(lost, "acl enable");
     let [_, secret] = token_with(lost, &root, &json!({ "Name": "app", "Rules": READ_ALL, "Datacenters": ["fra1"] }));
-    konsulctl::done(lost, &format!("snapshot follow --to {place} --once"));
-    ends(lost, &format!("snapshot inspect {without_acl}"), 0, "fra1");
+    konsulctl::run_ok(lost, &format!("snapshot follow --to {destination} --once"));
+    assert_exit(lost, &format!("snapshot inspect {without_acl}"), 0, "fra1");
     lost.kill9();
 
     let second = Cluster::start(1);
     let new = &second.nodes[0];
-    konsulctl::done(new, &format!("snapshot save --to {place}"));
-    ends(new, &format!("snapshot restore {place} --yes"), REFUSED, "--allow-cluster-change");
-    ends(new, &format!("snapshot rollback --from {place} --dry-run"), REFUSED, "--allow-cluster-change");
-    ends(new, &format!("snapshot restore {place} --dry-run"), REFUSED, " --dry-run`");
-    ends(new, &format!("snapshot restore {without_acl} --allow-cluster-change --yes"), 0, "was fra1, and is dc1");
-    let restore = format!("snapshot restore {place} --allow-cluster-change --yes");
-    ends(new, &restore, REFUSED, NAME.trim_end());
-    ends(new, &format!("{restore} --allow-datacenter-change --dry-run"), 0, "was fra1, and is dc1");
+    konsulctl::run_ok(new, &format!("snapshot save --to {destination}"));
+    assert_exit(new, &format!("snapshot restore {destination} --yes"), EXIT_REFUSED, "--allow-cluster-change");
+    assert_exit(
+        new,
+        &format!("snapshot rollback --from {destination} --dry-run"),
+        EXIT_REFUSED,
+        "--allow-cluster-change",
+    );
+    assert_exit(new, &format!("snapshot restore {destination} --dry-run"), EXIT_REFUSED, " --dry-run`");
+    assert_exit(
+        new,
+        &format!("snapshot restore {without_acl} --allow-cluster-change --yes"),
+        0,
+        "was fra1, and is dc1",
+    );
+    let restore = format!("snapshot restore {destination} --allow-cluster-change --yes");
+    assert_exit(new, &restore, EXIT_REFUSED, NAME.trim_end());
+    assert_exit(new, &format!("{restore} --allow-datacenter-change --dry-run"), 0, "was fra1, and is dc1");
     new.terminate();
     new.replace_in_config("[http]\n", &format!("[http]\n{NAME}"));
     new.start();
     second.wait_healthy();
-    konsulctl::done(new, &restore);
-    assert_eq!(ask(new, &secret, "GET /v1/kv/a?raw&dc=fra1", "").text(), "red");
+    konsulctl::run_ok(new, &restore);
+    assert_eq!(send_as(new, &secret, "GET /v1/kv/a?raw&dc=fra1", "").text(), "red");
 
     // An empty host takes the name from the archive.
     lost.wipe();
     lost.replace_in_config(NAME, "");
-    konsulctl::done(lost, &format!("snapshot restore {without_acl} --empty-host --config {}", lost.config.display()));
+    konsulctl::run_ok(lost, &format!("snapshot restore {without_acl} --empty-host --config {}", lost.config.display()));
     lost.start();
     first.wait_healthy();
-    assert_eq!(ask(lost, "", "GET /v1/kv/a?raw&dc=fra1", "").text(), "red");
+    assert_eq!(send_as(lost, "", "GET /v1/kv/a?raw&dc=fra1", "").text(), "red");
 }
 
 #[test]
 fn after_a_damaged_newest_archive_the_named_command_restores_the_newest_state() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let place = cluster.dir.join("backups").display().to_string();
-    let archive_log = || konsulctl::done(node, &format!("snapshot follow --to {place} --once"));
-    save(node, &place, "red");
-    paint(node, "green");
+    let destination = cluster.dir.join("backups").display().to_string();
+    let archive_log = || konsulctl::run_ok(node, &format!("snapshot follow --to {destination} --once"));
+    save(node, &destination, "red");
+    write_color(node, "green");
     archive_log();
-    let newest = save(node, &place, "blue");
-    paint(node, "last");
+    let newest = save(node, &destination, "blue");
+    write_color(node, "last");
     archive_log();
     fs::write(newest, "").unwrap();
     for options in ["--dry-run", "--only policy:app", "--empty-host --config absent.toml"] {
-        ends(node, &format!("snapshot restore {place} {options}"), 4, &format!(" {options}`"));
+        assert_exit(node, &format!("snapshot restore {destination} {options}"), 4, &format!(" {options}`"));
     }
-    for line in [format!("snapshot restore {place} --yes"), format!("snapshot rollback --from {place} --dry-run")] {
-        paint(node, "now");
+    for line in
+        [format!("snapshot restore {destination} --yes"), format!("snapshot rollback --from {destination} --dry-run")]
+    {
+        write_color(node, "now");
         let output = konsulctl::run(node, &line);
         let why = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(4), "{why}");
         let (_, named) = why.split_once("run `konsulctl ").expect(&why);
         let named = format!("{} --yes", named.split('`').next().unwrap());
         if line.ends_with("--dry-run") {
-            konsulctl::done(node, &named);
-            assert_eq!(color(node), "now");
+            konsulctl::run_ok(node, &named);
+            assert_eq!(read_color(node), "now");
         }
-        konsulctl::done(node, &named.replace(" --dry-run", ""));
-        assert_eq!(color(node), "last");
+        konsulctl::run_ok(node, &named.replace(" --dry-run", ""));
+        assert_eq!(read_color(node), "last");
     }
 }
 
@@ -242,18 +260,18 @@ fn after_a_damaged_newest_archive_the_named_command_restores_the_newest_state() 
 fn a_rollback_that_lacks_its_identity_can_be_corrected() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let [place, key] = ["backups", "key"].map(|name| cluster.dir.join(name).display().to_string());
+    let [destination, key] = ["backups", "key"].map(|name| cluster.dir.join(name).display().to_string());
     let pair = String::from_utf8(Command::new("age-keygen").output().unwrap().stdout).unwrap();
     let recipient = pair.split_whitespace().find(|word| word.starts_with("age1")).unwrap();
-    save(node, &format!("{place} --recipient {recipient}"), "red");
-    paint(node, "now");
-    let rollback = format!("snapshot rollback --cluster {} --from {place}", node.status().unwrap().cluster_id);
-    ends(node, &rollback, REFUSED, "use --identity");
+    save(node, &format!("{destination} --recipient {recipient}"), "red");
+    write_color(node, "now");
+    let rollback = format!("snapshot rollback --cluster {} --from {destination}", node.status().unwrap().cluster_id);
+    assert_exit(node, &rollback, EXIT_REFUSED, "use --identity");
     fs::write(&key, recipient).unwrap();
-    ends(node, &format!("{rollback} --identity {key}"), REFUSED, "no valid private key");
+    assert_exit(node, &format!("{rollback} --identity {key}"), EXIT_REFUSED, "no valid private key");
     fs::write(&key, pair.replace('\n', "  \r\n ")).unwrap();
-    konsulctl::done(node, &format!("{rollback} --identity {key}"));
-    assert_eq!(color(node), "red");
+    konsulctl::run_ok(node, &format!("{rollback} --identity {key}"));
+    assert_eq!(read_color(node), "red");
 }
 
 #[test]
@@ -265,10 +283,10 @@ fn of_discarded_writes_only_plain_values_can_be_imported() {
     let write = |op: &str| fs::write(&file, json!({ "op": op, "key": "a", "value": "eA==" }).to_string()).unwrap();
     for op in ["cas", "delete", "delete-cas", "delete-tree", "lock", "unlock"] {
         write(op);
-        ends(node, &import, 1, &format!("discarded `{op}` request"));
+        assert_exit(node, &import, 1, &format!("discarded `{op}` request"));
     }
-    assert_eq!(ask(node, "", "GET /v1/kv/a", "").status, 404);
+    assert_eq!(send_as(node, "", "GET /v1/kv/a", "").status, 404);
     write("set");
-    konsulctl::done(node, &import);
-    assert_eq!(konsulctl::done(node, "kv get a"), "x");
+    konsulctl::run_ok(node, &import);
+    assert_eq!(konsulctl::run_ok(node, "kv get a"), "x");
 }

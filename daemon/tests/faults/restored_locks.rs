@@ -32,7 +32,7 @@ fn status(node: &Node, key: &str) -> u16 {
 }
 
 #[test]
-fn a_restore_ends_the_holders_of_locks_and_brings_back_no_key_without_its_holder() {
+fn a_restore_ends_lock_sessions_and_restores_no_ephemeral_key() {
     let cluster = Cluster::start(3);
     let node = &cluster.nodes[cluster.followers()[0]];
     set(node, "app/color");
@@ -42,7 +42,7 @@ fn a_restore_ends_the_holders_of_locks_and_brings_back_no_key_without_its_holder
     let (holder, waiting) = (session(node, "release"), session(node, "release"));
     assert!(lock(node, "job", &holder) && !lock(node, "job", &waiting));
 
-    let counts = |answer: &RestoreResponse| (answer.archive.keys, answer.keys, answer.keys_left_out);
+    let counts = |response: &RestoreResponse| (response.archive.keys, response.keys, response.keys_left_out);
     assert_eq!(facts.keys, 2);
     assert_eq!(counts(&restore(node, "?dry-run", &bytes)), (2, 1, 1));
     assert!(lock(node, "job", &holder), "a dry run ends no session");
@@ -58,7 +58,7 @@ fn a_restore_ends_the_holders_of_locks_and_brings_back_no_key_without_its_holder
 }
 
 #[test]
-fn konsulctl_writes_back_no_key_without_its_holder() {
+fn konsulctl_restores_no_ephemeral_key_without_its_session() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let place = tempfile::tempdir().unwrap();
@@ -67,13 +67,13 @@ fn konsulctl_writes_back_no_key_without_its_holder() {
     let leader = session(node, "delete");
     assert!(lock(node, "app/leader", &leader));
     let saved: Value =
-        serde_json::from_str(&konsulctl::done(node, &format!("snapshot save --to {place} --json"))).unwrap();
-    konsulctl::done(node, "kv delete app/color");
-    konsulctl::done(node, &format!("sessions end {leader}"));
+        serde_json::from_str(&konsulctl::run_ok(node, &format!("snapshot save --to {place} --json"))).unwrap();
+    konsulctl::run_ok(node, "kv delete app/color");
+    konsulctl::run_ok(node, &format!("sessions end {leader}"));
     let get = format!("snapshot get {place} app/ --at-index {} --restore", saved["index"]);
-    let restored = konsulctl::done(node, &get);
+    let restored = konsulctl::run_ok(node, &get);
     assert!(restored.starts_with("restored: 1 keys; 1 key is left out"), "{restored}");
     assert_eq!(["app/color", "app/leader"].map(|key| status(node, key)), [200, 404]);
-    let refused = konsulctl::failed(node, &get.replace("app/ ", "app/leader "));
+    let refused = konsulctl::run_failing(node, &get.replace("app/ ", "app/leader "));
     assert!(refused.contains("nothing was restored; 1 key is left out"), "{refused}");
 }

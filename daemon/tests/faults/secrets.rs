@@ -1,8 +1,8 @@
 //! Backups, the log and the replicated state do not contain secrets in clear text.
 
-use crate::support::files::{files, holds};
+use crate::support::files::{contains_bytes, files};
 use crate::support::konsulctl;
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, wait_until};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,9 +11,9 @@ use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-struct Ended<'n>(&'n Node);
+struct KillOnDrop<'n>(&'n Node);
 
-impl Drop for Ended<'_> {
+impl Drop for KillOnDrop<'_> {
     fn drop(&mut self) {
         self.0.kill9();
     }
@@ -29,12 +29,12 @@ fn pem_body(path: &Path) -> Vec<u8> {
 fn a_backup_holds_no_secret_and_the_replicated_state_none_in_clear() {
     // This cluster only provides a directory: the node below forms its own cluster.
     let place = Cluster::start(1);
-    let node = place.stranger(4, "[cluster]\nform = \"init\"\n");
+    let node = place.extra_node(4, "[cluster]\nform = \"init\"\n");
     node.start();
-    let _ended = Ended(&node);
+    let _ended = KillOnDrop(&node);
     wait_until("a cluster is founded", || {
         let reply = node.client().request("POST", "/v1/cluster/init", b"").map_err(|error| error.to_string())?;
-        so(reply.status == 200, reply.to_string())
+        ensure(reply.status == 200, reply.to_string())
     });
     let made = node.client().request("POST", "/v1/cluster/join-token", b"{}").unwrap();
     let made: serde_json::Value = made.json();
@@ -50,7 +50,7 @@ fn a_backup_holds_no_secret_and_the_replicated_state_none_in_clear() {
         assert_eq!(reply.status, 200, "{line}: {reply}");
         reply.json::<serde_json::Value>()
     };
-    let root = konsulctl::done(&node, "acl enable --watch");
+    let root = konsulctl::run_ok(&node, "acl enable --watch");
     let access = rule("PUT /v1/acl/token", &root, r#"{"Description":"t"}"#);
     let shown = rule(&format!("GET /v1/acl/token/{}", access["AccessorID"].as_str().unwrap()), &root, "");
     let access = access["SecretID"].as_str().unwrap();
@@ -76,21 +76,24 @@ fn a_backup_holds_no_secret_and_the_replicated_state_none_in_clear() {
     let processes =
         fs::read_dir("/proc").unwrap().filter_map(|entry| fs::read(entry.ok()?.path().join("cmdline")).ok());
     let processes: Vec<Vec<u8>> = processes.collect();
-    assert!(processes.iter().any(|line| holds(line, b"konsuld")), "the search finds what is there");
+    assert!(processes.iter().any(|line| contains_bytes(line, b"konsuld")), "the search finds what is there");
     for (what, secret) in secrets {
-        assert!(!processes.iter().any(|line| holds(line, secret)), "the arguments of a process hold the {what}");
+        assert!(
+            !processes.iter().any(|line| contains_bytes(line, secret)),
+            "the arguments of a process hold the {what}"
+        );
     }
 
     let archive = node.client().get(&format!("/v1/snapshot?token={root}")).unwrap();
     assert_eq!(archive.status, 200);
     let mut backup = Vec::new();
     GzDecoder::new(&archive.body[..]).read_to_end(&mut backup).unwrap();
-    assert!(holds(&backup, b"the value of a key"), "the search finds what is there");
+    assert!(contains_bytes(&backup, b"the value of a key"), "the search finds what is there");
     for (what, secret) in secrets {
-        assert!(!holds(&backup, secret), "the backup holds the {what}");
+        assert!(!contains_bytes(&backup, secret), "the backup holds the {what}");
     }
     // The backup does not even contain the public or encrypted parts of the CA.
-    assert!(!holds(&backup, &pem_body(&node.data_dir.join("tls/ca.pem"))), "the backup holds the CA");
+    assert!(!contains_bytes(&backup, &pem_body(&node.data_dir.join("tls/ca.pem"))), "the backup holds the CA");
 
     // The log and the state contain the CA, but its key is encrypted with one that is stored elsewhere.
     node.terminate();
@@ -98,12 +101,12 @@ fn a_backup_holds_no_secret_and_the_replicated_state_none_in_clear() {
     let replicated: Vec<_> =
         ["raft", "snap"].into_iter().map(|dir| node.data_dir.join(dir)).filter(|dir| dir.exists()).collect();
     let replicated: Vec<_> = replicated.iter().chain([&node.state_dir]).flat_map(|dir| files(dir)).collect();
-    assert!(replicated.iter().any(|(_, bytes)| holds(bytes, &ca)), "the search finds what is there");
+    assert!(replicated.iter().any(|(_, bytes)| contains_bytes(bytes, &ca)), "the search finds what is there");
     let logged = node.log_text();
     assert!(logged.contains("acl.change"), "the search finds what is there");
     for (path, bytes) in replicated.into_iter().chain([(PathBuf::from("the log"), logged.into_bytes())]) {
         for (what, secret) in secrets {
-            assert!(!holds(&bytes, secret), "{} holds the {what}", path.display());
+            assert!(!contains_bytes(&bytes, secret), "{} holds the {what}", path.display());
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The files of the Raft log: nodes that are killed while they change them, disks that lose writes, and a slow follower.
 
 use crate::support::cluster::Disk;
-use crate::support::wait::so;
-use crate::support::workload::{PAUSE, read_all};
+use crate::support::wait::ensure;
+use crate::support::workload::{REQUEST_INTERVAL, read_all};
 use crate::support::{Cluster, Http, Node, Options, Writers, check_writes, mount, net, skip, wait_until};
 use std::collections::BTreeSet;
 use std::fs;
@@ -29,7 +29,7 @@ fn bytes(node: &Node) -> u64 {
 }
 
 /// Returns as soon as this many changes were observed: files that were created, renamed or removed.
-fn see_changes(node: &Node, count: usize) {
+fn wait_file_changes(node: &Node, count: usize) {
     let began = Instant::now();
     let (mut last, mut seen) = (names(node), 0);
     while seen < count {
@@ -60,7 +60,7 @@ fn a_node_that_is_killed_while_it_changes_the_files_of_its_log_loses_nothing() {
             });
             (key.clone(), writes.last().unwrap_or(0))
         });
-        see_changes(node, 1 + round);
+        wait_file_changes(node, 1 + round);
         node.kill9();
         last.push(writer.join().unwrap());
         node.start();
@@ -78,11 +78,11 @@ fn a_node_that_is_killed_while_it_changes_the_files_of_its_log_loses_nothing() {
 
 #[test]
 fn nothing_acknowledged_is_lost_after_a_flush_that_fails() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
-    let cluster = Cluster::with(Options { nodes: 1, disk: Disk::Each(mount::ext4), ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 1, disk: Disk::PerNode(mount::ext4), ..Options::default() });
     let node = &cluster.nodes[0];
     let disk = node.data_dir.parent().unwrap();
     let mut written = Vec::new();
@@ -93,7 +93,7 @@ fn nothing_acknowledged_is_lost_after_a_flush_that_fails() {
         let before = waits();
         mount::limit_device(disk, MIB);
         // If the failure makes the file system read-only before the log flushes, the node waits.
-        wait_until("the node ends or waits", || so(node.status().is_err() || waits() > before, "it continues"));
+        wait_until("the node ends or waits", || ensure(node.status().is_err() || waits() > before, "it continues"));
         node.kill9();
         written.extend(storm.finish());
         mount::limit_device(disk, 0);
@@ -110,19 +110,20 @@ fn nothing_acknowledged_is_lost_after_a_flush_that_fails() {
 }
 
 #[test]
-fn a_disk_with_less_space_than_it_promises_costs_nothing_that_was_acknowledged() {
-    if let Some(why) = mount::missing() {
+fn a_full_thin_provisioned_disk_loses_no_acknowledged_write() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
-    let cluster = Cluster::with(Options { nodes: 1, disk: Disk::Each(mount::thin), ..Options::default() });
+    let cluster =
+        Cluster::with(Options { nodes: 1, disk: Disk::PerNode(mount::thin_provisioned), ..Options::default() });
     let node = &cluster.nodes[0];
     let mut client = node.client();
     let write = |n: &usize| client.put(&format!("k/{n}"), "", &VALUE[..100_000]).is_ok_and(|reply| reply.is_true());
     let acknowledged = (0..600).take_while(write).count();
     assert!((1..600).contains(&acknowledged), "{acknowledged} writes were acknowledged: the disk was never full");
-    assert!(!node.ended().success());
-    mount::widen(node.data_dir.parent().unwrap());
+    assert!(!node.wait_exit().success());
+    mount::grow_device(node.data_dir.parent().unwrap());
     fs::remove_dir_all(&node.state_dir).unwrap();
     node.start();
     cluster.wait_healthy();
@@ -133,11 +134,11 @@ fn a_disk_with_less_space_than_it_promises_costs_nothing_that_was_acknowledged()
 
 #[test]
 fn the_log_stays_within_its_bytes_although_a_follower_is_slow() {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         skip(&why);
         return;
     }
-    const KEPT: u64 = 8 * MIB;
+    const RETAINED_BYTES: u64 = 8 * MIB;
     const VALUES: usize = 200;
     let storage = Some("free_reserve = \"16MiB\"\nballast = \"0B\"\nlog_keep = \"8MiB\"");
     let cluster = Cluster::with(Options { nodes: 3, storage, net: true, ..Options::default() });
@@ -152,11 +153,11 @@ fn the_log_stays_within_its_bytes_although_a_follower_is_slow() {
         });
         largest = cluster.nodes.iter().map(bytes).fold(largest, u64::max);
         // Purging runs twice per second. The amount of data written in between depends on the machine, not on the log.
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(REQUEST_INTERVAL);
     }
     println!("at most {} MiB for {} MB of values", largest / MIB, VALUES * VALUE.len() / 1_000_000);
     // The log consists of the kept part, the entries until the next snapshot is complete, and files for reuse.
-    assert!(largest < 6 * KEPT, "the log took {} MiB", largest / MIB);
+    assert!(largest < 6 * RETAINED_BYTES, "the log took {} MiB", largest / MIB);
     cluster.net().slow_down(slow + 1, None);
     cluster.wait_healthy();
     cluster.assert_digests_equal();

@@ -1,6 +1,6 @@
 //! Nodes that were away for too long, or lost their data.
 
-use crate::support::wait::{so, wait_beyond};
+use crate::support::wait::{ensure, wait_with_extra};
 use crate::support::{Cluster, Node, Options, Writers, check_writes, net, skip, wait_until};
 use rand::Rng as _;
 use std::time::Duration;
@@ -18,10 +18,10 @@ fn a_follower_behind_the_purged_log_gets_a_snapshot_and_catches_up() {
     away.terminate();
     let missed_from = cluster.nodes[cluster.leader()].status().unwrap().node.applied_index;
     // Thousands of entries are synced one by one, which takes long on the disk of a busy machine.
-    wait_beyond(Duration::from_secs(90), "both others have purged what the stopped node lacks", || {
+    wait_with_extra(Duration::from_secs(90), "both others have purged what the stopped node lacks", || {
         for node in cluster.running() {
             let covered = node.status()?.node.snapshot_index;
-            so(
+            ensure(
                 covered > missed_from + PURGE_BATCH + 200,
                 format!("{}: snapshot at {covered}, missed from {missed_from}", node.name),
             )?;
@@ -64,8 +64,8 @@ fn a_wiped_node_rejoins_under_a_new_id() {
 }
 
 #[test]
-fn a_member_that_needs_a_snapshot_answers_no_read_from_its_old_rights() {
-    if let Some(why) = net::missing() {
+fn a_member_that_needs_a_snapshot_answers_no_read_from_its_old_permissions() {
+    if let Some(why) = net::skip_reason() {
         skip(&why);
         return;
     }
@@ -85,7 +85,7 @@ fn a_member_that_needs_a_snapshot_answers_no_read_from_its_old_rights() {
     for node in cluster.running() {
         wait_until(&format!("{} has purged what the stopped node lacks", node.name), || {
             let log_bytes = node.metric("konsul_raft_log_size_bytes", "")?;
-            so(log_bytes < 4e6, format!("the log has {log_bytes} bytes"))
+            ensure(log_bytes < 4e6, format!("the log has {log_bytes} bytes"))
         });
     }
     // The transfer takes seconds, so that the node is asked during it.
@@ -95,7 +95,7 @@ fn a_member_that_needs_a_snapshot_answers_no_read_from_its_old_rights() {
     wait_until("the node refuses the read", || {
         let reply = away.get("/v1/kv/secret?raw&stale").map_err(|error| error.to_string())?;
         assert_ne!(reply.status, 200, "it answers from its old state: {reply}");
-        so(reply.status == 503 && reply.text().contains("receives the current state"), reply.to_string())
+        ensure(reply.status == 503 && reply.text().contains("receives the current state"), reply.to_string())
     });
     cluster.net().slow_down(position + 1, None);
     cluster.wait_healthy();

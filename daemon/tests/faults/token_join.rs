@@ -1,12 +1,12 @@
 //! Clusters whose nodes joined with a token: a slow node, a node that lost its data, and a node whose address changed.
 
 use crate::support::agents::servers;
-use crate::support::cluster::Entry;
-use crate::support::entered;
+use crate::support::cluster::Formation;
+use crate::support::joined_cluster;
 use crate::support::konsulctl;
 use crate::support::members::wait_members;
 use crate::support::net;
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::workload::longest_gap;
 use crate::support::{Cluster, Node, Options, Outcome, Writers, check_writes, own_address, skip, wait_until};
 use konsul_api::cluster::{ClusterStatus, Member};
@@ -21,18 +21,18 @@ fn member(status: &ClusterStatus, name: &str) -> Result<Member, String> {
 
 fn join(node: &Node, by: &Node) {
     node.start();
-    node.wait_waiting();
-    let token = konsulctl::done(by, "cluster generate-token");
-    konsulctl::done(node, &format!("cluster join {token}"));
+    node.wait_joinable();
+    let token = konsulctl::run_ok(by, "cluster generate-token");
+    konsulctl::run_ok(node, &format!("cluster join {token}"));
 }
 
 #[test]
 fn a_slow_joiner_holds_up_neither_the_cluster_nor_another_joiner() {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
     // A new node gets a vote after the same leader has found it stable for a while, so a busy machine must not cause a change of leader.
-    let cluster = entered(Options { nodes: 3, spare: 2, net: true, ..Options::default() });
+    let cluster = joined_cluster(Options { nodes: 3, spare: 2, net: true, ..Options::default() });
     let leader = &cluster.nodes[cluster.leader()];
     // The new node has to fetch this data, which takes minutes at its limited rate.
     let value = vec![b'x'; 256 << 10];
@@ -47,12 +47,12 @@ fn a_slow_joiner_holds_up_neither_the_cluster_nor_another_joiner() {
     join(slow, leader);
     wait_until("the slow one is on its way", || {
         let member = member(&leader.status()?, &slow.name)?;
-        so(!member.voter && member.lag.is_some_and(|lag| lag > 0), format!("{member:?}"))
+        ensure(!member.voter && member.lag.is_some_and(|lag| lag > 0), format!("{member:?}"))
     });
     join(quick, leader);
     wait_until("the quick one votes", || {
         let member = member(&leader.status()?, &quick.name)?;
-        so(member.voter, format!("{member:?}"))
+        ensure(member.voter, format!("{member:?}"))
     });
     storm.wait_progress(200);
     let is_slow = member(&leader.status().unwrap(), &slow.name).unwrap();
@@ -70,9 +70,13 @@ fn a_slow_joiner_holds_up_neither_the_cluster_nor_another_joiner() {
 }
 
 /// Starts a node without any configuration, and prepares another one that waits for a token.
-fn alone_and_waiting() -> Cluster {
-    let cluster =
-        Cluster::prepare(Options { nodes: 1, spare: 1, entry: Entry::Own(String::new()), ..Options::default() });
+fn single_node_and_spare() -> Cluster {
+    let cluster = Cluster::prepare(Options {
+        nodes: 1,
+        spare: 1,
+        formation: Formation::Custom(String::new()),
+        ..Options::default()
+    });
     cluster.spare[0].replace_in_config("[cluster]\n", "[cluster]\nform = \"init\"\n");
     cluster.nodes[0].start();
     cluster.wait_healthy();
@@ -80,18 +84,18 @@ fn alone_and_waiting() -> Cluster {
 }
 
 #[test]
-fn a_node_that_formed_a_cluster_by_itself_takes_others_in_from_its_first_token_on() {
-    let cluster = alone_and_waiting();
+fn a_standalone_node_accepts_joins_after_its_first_token() {
+    let cluster = single_node_and_spare();
     let [alone, joiner] = [&cluster.nodes[0], &cluster.spare[0]];
     let advice = String::from_utf8(konsulctl::run(alone, "doctor").stdout).unwrap();
     assert!(advice.contains("konsulctl cluster generate-token"), "{advice}");
     // The node needs no port for other nodes until then, so it can start while another process uses that port.
     let other = TcpListener::bind((alone.http.ip(), 8300)).unwrap();
-    let why = konsulctl::failed(alone, "cluster generate-token");
+    let why = konsulctl::run_failing(alone, "cluster generate-token");
     assert!(why.contains("set peer.listen"), "{why}");
     drop(other);
-    let told = konsulctl::run(alone, "cluster generate-token");
-    let note = String::from_utf8(told.stderr).unwrap();
+    let reported = konsulctl::run(alone, "cluster generate-token");
+    let note = String::from_utf8(reported.stderr).unwrap();
     assert!(note.contains("Only new nodes on the same host") && note.contains("peer.advertise"), "{note}");
     join(joiner, alone);
     let both = [alone, joiner];
@@ -106,21 +110,21 @@ fn a_node_that_formed_a_cluster_by_itself_takes_others_in_from_its_first_token_o
 
 #[test]
 fn a_node_that_formed_a_cluster_by_itself_joins_another_one_while_it_has_no_data() {
-    let cluster = alone_and_waiting();
+    let cluster = single_node_and_spare();
     let [alone, first] = [&cluster.nodes[0], &cluster.spare[0]];
     first.start();
-    first.wait_waiting();
+    first.wait_joinable();
     konsulctl::form(first);
-    let join = format!("cluster join {}", konsulctl::done(first, "cluster generate-token --role learner"));
+    let join = format!("cluster join {}", konsulctl::run_ok(first, "cluster generate-token --role learner"));
     assert!(alone.client().put("a", "", b"kept").unwrap().is_true());
-    let why = konsulctl::failed(alone, &join);
+    let why = konsulctl::run_failing(alone, &join);
     assert!(why.contains("already node 1"), "{why}");
     assert_eq!(alone.client().request("DELETE", "/v1/kv/a", b"").unwrap().status, 200);
-    konsulctl::done(alone, &join);
+    konsulctl::run_ok(alone, &join);
     wait_until("the first node knows it", || member(&first.status()?, &alone.name).map(drop));
     // Every member can admit others, also if it is the last one.
     let key = alone.data_dir.join("secrets/sealing.key");
-    wait_until("the learner can sign certificates", || so(key.exists(), "no sealing key".to_owned()));
+    wait_until("the learner can sign certificates", || ensure(key.exists(), "no sealing key".to_owned()));
 }
 
 #[test]
@@ -130,15 +134,16 @@ fn a_node_that_the_leader_cannot_reach_is_not_admitted_and_hears_why() {
     let address = format!("{}:8399", closed.http.ip());
     closed.replace_in_config("[peer]\n", &format!("[peer]\nadvertise = \"{address}\"\n"));
     closed.start();
-    closed.wait_waiting();
-    let why = konsulctl::failed(closed, &format!("cluster join {}", konsulctl::done(first, "cluster generate-token")));
+    closed.wait_joinable();
+    let why =
+        konsulctl::run_failing(closed, &format!("cluster join {}", konsulctl::run_ok(first, "cluster generate-token")));
     assert!(why.contains(&address) && why.contains("open this port"), "{why}");
     assert_eq!(first.status().unwrap().members.len(), 1);
 }
 
 #[test]
-fn a_node_that_was_alone_gets_an_authority_when_it_is_configured_to_be_joined() {
-    let cluster = alone_and_waiting();
+fn a_node_that_was_alone_gets_a_ca_when_it_is_configured_to_be_joined() {
+    let cluster = single_node_and_spare();
     let [alone, joiner] = [&cluster.nodes[0], &cluster.spare[0]];
     assert!(alone.client().put("a", "", b"kept").unwrap().is_true());
     assert!(!alone.data_dir.join("tls").exists(), "as earlier releases leave it");
@@ -147,7 +152,7 @@ fn a_node_that_was_alone_gets_an_authority_when_it_is_configured_to_be_joined() 
     alone.start();
     wait_until("it has a certificate of its own CA", || {
         let certificate = alone.status()?.node.certificate;
-        so(certificate.as_ref().is_some_and(|own| own.authority.is_some()), format!("{certificate:?}"))
+        ensure(certificate.as_ref().is_some_and(|own| own.authority.is_some()), format!("{certificate:?}"))
     });
     join(joiner, alone);
     cluster.wait_healthy_of(&[alone, joiner]);
@@ -156,43 +161,43 @@ fn a_node_that_was_alone_gets_an_authority_when_it_is_configured_to_be_joined() 
 
 #[test]
 fn a_host_that_lost_its_data_returns_with_a_new_token_under_a_new_id() {
-    let cluster = entered(Options { nodes: 3, ..Options::default() });
+    let cluster = joined_cluster(Options { nodes: 3, ..Options::default() });
     let lost = &cluster.nodes[cluster.followers()[0]];
     let others: Vec<&Node> = cluster.nodes.iter().filter(|node| node.name != lost.name).collect();
     let storm = Writers::start(&others.iter().map(|node| node.http).collect::<Vec<_>>(), 2, "w");
     storm.wait_progress(20);
     let before = lost.status().unwrap().node.id;
-    let token = konsulctl::done(others[0], "cluster generate-token");
+    let token = konsulctl::run_ok(others[0], "cluster generate-token");
     // While the lost node still seems to be alive, no other node can take its name.
-    let impostor = konsulctl::failed(lost, &format!("cluster join {token}"));
+    let impostor = konsulctl::run_failing(lost, &format!("cluster join {token}"));
     assert!(impostor.contains("already"), "{impostor}");
     lost.kill9();
     lost.wipe();
     lost.start();
-    lost.wait_waiting();
+    lost.wait_joinable();
     wait_until("its name is free", || {
         let leader = &cluster.nodes[cluster.leader_among(&others)];
         let silent = member(&leader.status()?, &lost.name)?.last_contact_ms;
-        so(silent.is_none_or(|ms| ms > 2_000), format!("{silent:?}"))
+        ensure(silent.is_none_or(|ms| ms > 2_000), format!("{silent:?}"))
     });
-    konsulctl::done(lost, &format!("cluster join {token}"));
+    konsulctl::run_ok(lost, &format!("cluster join {token}"));
     let status = cluster.wait_healthy();
     let member = member(&status, &lost.name).unwrap();
     assert!(member.id > before && member.voter, "it was {before}: {member:?}");
     storm.wait_progress(20);
     check_writes(&cluster.nodes.iter().collect::<Vec<_>>(), "w", &storm.finish());
-    let audit = konsulctl::done(others[0], "audit --limit 1000");
-    let told = |what: &str| audit.lines().any(|line| line.contains(what) && line.contains(&lost.name));
-    assert!(told(" join "), "{audit}");
+    let audit = konsulctl::run_ok(others[0], "audit --limit 1000");
+    let reported = |what: &str| audit.lines().any(|line| line.contains(what) && line.contains(&lost.name));
+    assert!(reported(" join "), "{audit}");
     cluster.assert_digests_equal();
 }
 
 #[test]
 fn a_host_with_another_address_after_its_restart_announces_it() {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
-    let mut cluster = entered_everywhere(3);
+    let mut cluster = wildcard_cluster(3);
     let before = cluster.wait_healthy();
     let at = cluster.followers()[0];
     cluster.nodes[at].terminate();
@@ -204,23 +209,23 @@ fn a_host_with_another_address_after_its_restart_announces_it() {
     wait_until("the others know where it is", || {
         let leader = &cluster.nodes[cluster.leader()];
         let member = member(&leader.status()?, &name)?;
-        so(member.rpc == format!("{to}:8300"), format!("{member:?}"))
+        ensure(member.rpc == format!("{to}:8300"), format!("{member:?}"))
     });
     let after = cluster.wait_healthy();
     let ids = |status: &ClusterStatus| status.members.iter().map(|m| (m.id, m.voter)).collect::<Vec<_>>();
     assert_eq!(ids(&after), ids(&before));
     // The others use its new address, so it can become the leader.
     let moved = format!("cluster transfer-leadership --to {name}");
-    konsulctl::done(&cluster.nodes[at], &moved);
+    konsulctl::run_ok(&cluster.nodes[at], &moved);
     wait_members(&cluster.nodes.iter().collect::<Vec<_>>(), 3, 0);
 }
 
 #[test]
 fn servers_that_start_before_their_addresses_return_under_them_and_follow_a_later_change() {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
-    let mut cluster = entered_everywhere(3);
+    let mut cluster = wildcard_cluster(3);
     for (node, host) in cluster.nodes.iter().zip(1..) {
         node.terminate();
         // The only address of the host is that of a second network, which does not lead to the others.
@@ -234,7 +239,7 @@ fn servers_that_start_before_their_addresses_return_under_them_and_follow_a_late
     let before: Vec<usize> = cluster.nodes.iter().map(starts).collect();
     cluster.nodes.iter().for_each(Node::start);
     for (node, before) in cluster.nodes.iter().zip(before) {
-        wait_until("it runs without its address", || so(starts(node) > before, node.log_text()));
+        wait_until("it runs without its address", || ensure(starts(node) > before, node.log_text()));
     }
     (1..=3).for_each(|host| cluster.net().move_host(host, net::address(host)));
     wait_published(&cluster);
@@ -252,7 +257,7 @@ fn wait_published(cluster: &Cluster) {
         let status = cluster.nodes[0].status()?;
         cluster.nodes.iter().try_for_each(|node| {
             let member = member(&status, &node.name)?;
-            so(member.rpc == format!("{}:8300", node.http.ip()), format!("{member:?}"))
+            ensure(member.rpc == format!("{}:8300", node.http.ip()), format!("{member:?}"))
         })
     });
     cluster.wait_healthy();
@@ -260,7 +265,7 @@ fn wait_published(cluster: &Cluster) {
 
 #[test]
 fn an_address_at_which_a_member_does_not_answer_is_not_accepted() {
-    let cluster = entered(Options { nodes: 3, ..Options::default() });
+    let cluster = joined_cluster(Options { nodes: 3, ..Options::default() });
     let node = &cluster.nodes[cluster.followers()[0]];
     node.terminate();
     node.replace_in_config("[peer]\n", &format!("[peer]\nadvertise = \"{}\"\n", own_address()));
@@ -271,12 +276,12 @@ fn an_address_at_which_a_member_does_not_answer_is_not_accepted() {
 
 #[test]
 fn a_member_that_is_renamed_while_it_is_stopped_keeps_its_id_and_can_lead() {
-    let cluster = entered(Options { nodes: 3, ..Options::default() });
+    let cluster = joined_cluster(Options { nodes: 3, ..Options::default() });
     let at = cluster.followers()[0];
     let (node, taken) = (&cluster.nodes[at], &cluster.nodes[(at + 1) % 3].name);
     let before = node.status().unwrap().node.id;
     let key = node.data_dir.join("secrets/sealing.key");
-    wait_until("it can sign", || so(key.exists(), "no sealing key".to_owned()));
+    wait_until("it can sign", || ensure(key.exists(), "no sealing key".to_owned()));
     node.terminate();
     let rename = |name: &str| {
         let mut konsuld = Command::new(env!("CARGO_BIN_EXE_konsuld"));
@@ -291,15 +296,15 @@ fn a_member_that_is_renamed_while_it_is_stopped_keeps_its_id_and_can_lead() {
     wait_until("the others know its new name", || {
         let leader = &cluster.nodes[cluster.leader()];
         let member = member(&leader.status()?, "web")?;
-        so(member.id == before && member.voter, format!("{member:?}"))
+        ensure(member.id == before && member.voter, format!("{member:?}"))
     });
     let leader = &cluster.nodes[cluster.leader()];
-    konsulctl::done(leader, "cluster transfer-leadership --to web");
+    konsulctl::run_ok(leader, "cluster transfer-leadership --to web");
 }
 
 #[test]
 fn hosts_that_all_have_other_addresses_meet_where_discovery_finds_them() {
-    let mut cluster = entered(Options { nodes: 3, ..Options::default() });
+    let mut cluster = joined_cluster(Options { nodes: 3, ..Options::default() });
     assert!(cluster.nodes[0].client().put("a", "", b"kept").unwrap().is_true());
     cluster.nodes.iter().for_each(Node::terminate);
     (0..3).for_each(|at| cluster.move_node(at, &[]));
@@ -314,17 +319,17 @@ fn hosts_that_all_have_other_addresses_meet_where_discovery_finds_them() {
 }
 
 /// Starts nodes with the default settings: they listen on every address, and determine at which one other nodes reach them.
-fn entered_everywhere(nodes: usize) -> Cluster {
-    let own = Entry::Own("form = \"init\"".to_owned());
-    let cluster = Cluster::prepare(Options { nodes, net: true, entry: own, ..Options::default() });
+fn wildcard_cluster(nodes: usize) -> Cluster {
+    let own = Formation::Custom("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes, net: true, formation: own, ..Options::default() });
     for node in &cluster.nodes {
         let ip = node.http.ip();
         node.replace_in_config(&format!("[peer]\nlisten = \"{ip}:8300\"\n"), "");
         node.replace_in_config(&format!("listen = [\"{ip}:8500\"]"), "listen = [\"0.0.0.0:8500\"]");
         node.start();
-        node.wait_waiting();
+        node.wait_joinable();
     }
-    konsulctl::enter(&cluster.nodes);
+    konsulctl::form_and_join(&cluster.nodes);
     cluster.wait_healthy();
     cluster
 }

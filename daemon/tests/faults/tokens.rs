@@ -1,10 +1,10 @@
 //! Signed tokens for programs: every node publishes the same keys, only a node that knows its leader signs, and no secret is stored in
 //! clear text.
 
-use crate::support::cluster::Entry;
-use crate::support::files::{files, holds};
+use crate::support::cluster::Formation;
+use crate::support::files::{contains_bytes, files};
 use crate::support::konsulctl;
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, Reply, wait_until};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -21,24 +21,24 @@ const CREDENTIALS: &str = "grant_type=client_credentials";
 
 /// Starts a cluster with its own CA. The spare nodes are not started.
 fn cluster(nodes: usize, spare: usize, raft: &'static str) -> Cluster {
-    let entry = Entry::Own("form = \"init\"".to_owned());
-    let cluster = Cluster::prepare(Options { nodes, spare, raft, entry, ..Options::default() });
+    let formation = Formation::Custom("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes, spare, raft, formation, ..Options::default() });
     for node in &cluster.nodes {
         node.start();
-        node.wait_waiting();
+        node.wait_joinable();
     }
-    konsulctl::enter(&cluster.nodes);
+    konsulctl::form_and_join(&cluster.nodes);
     cluster.wait_healthy();
     cluster
 }
 
 /// Creates a tenant with a client, and returns the client's secret.
-fn acme(node: &Node) -> String {
-    konsulctl::done(node, &format!("tenant create acme --issuer {ISSUER}"));
-    konsulctl::done(node, "client create web --tenant acme --audience orders --audience stock --scope read")
+fn create_tenant(node: &Node) -> String {
+    konsulctl::run_ok(node, &format!("tenant create acme --issuer {ISSUER}"));
+    konsulctl::run_ok(node, "client create web --tenant acme --audience orders --audience stock --scope read")
 }
 
-fn ask(node: &Node, secret: &str, form: &str) -> Reply {
+fn request_token(node: &Node, secret: &str, form: &str) -> Reply {
     let headers = format!(
         "Authorization: Basic {}\r\nContent-Type: application/x-www-form-urlencoded\r\n",
         STANDARD.encode(format!("web:{secret}"))
@@ -47,12 +47,12 @@ fn ask(node: &Node, secret: &str, form: &str) -> Reply {
 }
 
 fn token(node: &Node, secret: &str) -> String {
-    let reply = ask(node, secret, CREDENTIALS);
+    let reply = request_token(node, secret, CREDENTIALS);
     assert_eq!(reply.status, 200, "{}: {reply}", node.name);
     reply.json::<Value>()["access_token"].as_str().unwrap().to_owned()
 }
 
-fn part(token: &str, at: usize) -> Value {
+fn jwt_part(token: &str, at: usize) -> Value {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(at).unwrap()).unwrap()).unwrap()
 }
 
@@ -65,7 +65,7 @@ fn documents(node: &Node) -> Result<Vec<String>, String> {
     ];
     let read = |path| {
         let reply = node.get(path).map_err(|error| error.to_string())?;
-        so(reply.status == 200, reply.to_string())?;
+        ensure(reply.status == 200, reply.to_string())?;
         Ok(format!("{:?} {}", reply.header("ETag"), reply.text()))
     };
     paths.into_iter().map(read).collect()
@@ -77,11 +77,11 @@ fn key_ids(node: &Node) -> Vec<String> {
 }
 
 /// Waits until all nodes return the same documents, and returns them.
-fn same<'n>(nodes: impl Iterator<Item = &'n Node>) -> Vec<String> {
+fn wait_same_documents<'n>(nodes: impl Iterator<Item = &'n Node>) -> Vec<String> {
     let nodes: Vec<&Node> = nodes.collect();
     wait_until("all nodes show the same documents", || {
         let mut shown = nodes.iter().map(|node| documents(node)).collect::<Result<Vec<_>, _>>()?;
-        so(shown.windows(2).all(|pair| pair[0] == pair[1]), format!("{shown:?}"))?;
+        ensure(shown.windows(2).all(|pair| pair[0] == pair[1]), format!("{shown:?}"))?;
         Ok(shown.swap_remove(0))
     })
 }
@@ -89,31 +89,34 @@ fn same<'n>(nodes: impl Iterator<Item = &'n Node>) -> Vec<String> {
 #[test]
 fn every_node_shows_the_same_keys_and_gives_tokens_also_one_that_was_away_or_came_late() {
     let mut cluster = cluster(3, 1, "");
-    let secret = acme(&cluster.nodes[cluster.followers()[0]]);
-    let first = same(cluster.nodes.iter());
-    let signed = part(&token(&cluster.nodes[0], &secret), 0)["kid"].as_str().unwrap().to_owned();
+    let secret = create_tenant(&cluster.nodes[cluster.followers()[0]]);
+    let first = wait_same_documents(cluster.nodes.iter());
+    let signed = jwt_part(&token(&cluster.nodes[0], &secret), 0)["kid"].as_str().unwrap().to_owned();
     let known = key_ids(&cluster.nodes[0]);
     assert_eq!((known.len(), &known[0]), (2, &signed));
 
     // One node is stopped while the next key takes over.
     let away = cluster.followers()[1];
     cluster.nodes[away].terminate();
-    konsulctl::done(&cluster.nodes[cluster.leader_among(&cluster.running().collect::<Vec<_>>())], "tenant rotate acme");
-    let second = same(cluster.running());
+    konsulctl::run_ok(
+        &cluster.nodes[cluster.leader_among(&cluster.running().collect::<Vec<_>>())],
+        "tenant rotate acme",
+    );
+    let second = wait_same_documents(cluster.running());
     assert_ne!(first, second);
     cluster.nodes[away].start();
     cluster.wait_healthy();
-    assert_eq!(same(cluster.nodes.iter()), second);
+    assert_eq!(wait_same_documents(cluster.nodes.iter()), second);
     for node in &cluster.nodes {
-        let now = part(&token(node, &secret), 0)["kid"].as_str().unwrap().to_owned();
+        let now = jwt_part(&token(node, &secret), 0)["kid"].as_str().unwrap().to_owned();
         assert_eq!(now, known[1], "{}: signs with a key that verifiers knew before", node.name);
     }
-    let refused = konsulctl::failed(&cluster.nodes[0], "tenant rotate acme");
+    let refused = konsulctl::run_failing(&cluster.nodes[0], "tenant rotate acme");
     assert!(refused.contains("may not know the next key yet; rotate in 60 min"), "{refused}");
 
     // Another node loses its state, and rebuilds it from its snapshot.
     let lost = &cluster.nodes[cluster.followers()[0]];
-    konsulctl::done(lost, "cluster snapshot");
+    konsulctl::run_ok(lost, "cluster snapshot");
     lost.terminate();
     std::fs::remove_dir_all(&lost.state_dir).unwrap();
     lost.start();
@@ -121,45 +124,45 @@ fn every_node_shows_the_same_keys_and_gives_tokens_also_one_that_was_away_or_cam
     assert_eq!(documents(lost).unwrap(), second);
 
     // A learner has the sealing key as well, so it can sign.
-    let join = konsulctl::done(&cluster.nodes[0], "cluster generate-token --role learner");
+    let join = konsulctl::run_ok(&cluster.nodes[0], "cluster generate-token --role learner");
     let learner = cluster.spare.remove(0);
     learner.start();
-    learner.wait_waiting();
-    konsulctl::done(&learner, &format!("cluster join {join}"));
+    learner.wait_joinable();
+    konsulctl::run_ok(&learner, &format!("cluster join {join}"));
     cluster.nodes.push(learner);
-    assert_eq!(same(cluster.nodes.iter()), second);
+    assert_eq!(wait_same_documents(cluster.nodes.iter()), second);
     let learner = &cluster.nodes[3];
-    let claims = part(&token(learner, &secret), 1);
+    let claims = jwt_part(&token(learner, &secret), 1);
     assert_eq!((&claims["iss"], &claims["sub"], &claims["aud"]), (&ISSUER.into(), &"web".into(), &"orders".into()));
-    konsulctl::done(learner, "tenant create other --issuer https://id.example.net/t/other");
-    konsulctl::done(learner, "tenant rotate acme --compromised");
-    let third = same(cluster.nodes.iter());
+    konsulctl::run_ok(learner, "tenant create other --issuer https://id.example.net/t/other");
+    konsulctl::run_ok(learner, "tenant rotate acme --compromised");
+    let third = wait_same_documents(cluster.nodes.iter());
     assert!(known.iter().all(|old| !third[0].contains(old.as_str())), "no old key is trusted");
 
     // After the sealing key was replaced, tokens can still be signed.
-    konsulctl::done(&cluster.nodes[0], "ca rotate");
+    konsulctl::run_ok(&cluster.nodes[0], "ca rotate");
     wait_until("the new CA is the only one", || {
-        let status: Value = serde_json::from_str(&konsulctl::done(&cluster.nodes[0], "ca status --json")).unwrap();
-        so(status["rotating"] == false, status.to_string())
+        let status: Value = serde_json::from_str(&konsulctl::run_ok(&cluster.nodes[0], "ca status --json")).unwrap();
+        ensure(status["rotating"] == false, status.to_string())
     });
     cluster.nodes.iter().for_each(|node| drop(token(node, &secret)));
-    assert_eq!(same(cluster.nodes.iter()), third);
+    assert_eq!(wait_same_documents(cluster.nodes.iter()), third);
     cluster.assert_digests_equal();
 }
 
 #[test]
 fn a_leader_that_hears_no_majority_signs_nothing_after_its_lease() {
     let cluster = cluster(3, 0, "hold = \"1s\"");
-    let secret = acme(&cluster.nodes[0]);
+    let secret = create_tenant(&cluster.nodes[0]);
     let leader = &cluster.nodes[cluster.leader()];
     let others: Vec<&Node> = cluster.followers().iter().map(|at| &cluster.nodes[*at]).collect();
     drop(token(leader, &secret));
     others.iter().for_each(|node| node.pause());
     wait_until("the leader notices", || {
         let status = leader.status()?;
-        so(!status.has_quorum, format!("{status:?}"))
+        ensure(!status.has_quorum, format!("{status:?}"))
     });
-    let reply = ask(leader, &secret, CREDENTIALS);
+    let reply = request_token(leader, &secret, CREDENTIALS);
     assert_eq!((reply.status, &reply.json::<Value>()["error"]), (503, &"temporarily_unavailable".into()), "{reply}");
     // Verifiers can still fetch the keys.
     assert!(documents(leader).is_ok());
@@ -172,7 +175,7 @@ fn a_leader_that_hears_no_majority_signs_nothing_after_its_lease() {
 fn errors_have_standard_codes_and_guessing_is_slowed_down() {
     let cluster = cluster(1, 0, "");
     let node = &cluster.nodes[0];
-    let secret = acme(node);
+    let secret = create_tenant(node);
     let error = |reply: &Reply| reply.json::<Value>()["error"].as_str().unwrap().to_owned();
     for (form, status, code) in [
         ("grant_type=password", 400, "unsupported_grant_type"),
@@ -182,11 +185,11 @@ fn errors_have_standard_codes_and_guessing_is_slowed_down() {
         ("grant_type=client_credentials&client_secret=x", 400, "invalid_request"),
         ("grant_type=client_credentials&client_id=other", 400, "invalid_request"),
     ] {
-        let reply = ask(node, &secret, form);
+        let reply = request_token(node, &secret, form);
         assert_eq!((reply.status, error(&reply).as_str()), (status, code), "{form}: {reply}");
     }
-    let both = ask(node, &secret, "grant_type=client_credentials&resource=orders&resource=stock&scope=read");
-    let claims = part(both.json::<Value>()["access_token"].as_str().unwrap(), 1);
+    let both = request_token(node, &secret, "grant_type=client_credentials&resource=orders&resource=stock&scope=read");
+    let claims = jwt_part(both.json::<Value>()["access_token"].as_str().unwrap(), 1);
     assert_eq!((&claims["aud"], &claims["scp"]), (&json!(["orders", "stock"]), &json!(["read"])));
 
     // The credentials are in the form, as openid-client sends them.
@@ -202,23 +205,23 @@ fn errors_have_standard_codes_and_guessing_is_slowed_down() {
     assert_eq!((elsewhere.status, error(&elsewhere).as_str()), (404, "invalid_request"), "{elsewhere}");
 
     // The host name of a tenant serves only the tenant's routes, at the root.
-    konsulctl::done(node, "tenant create shop --issuer https://login.shop.example");
+    konsulctl::run_ok(node, "tenant create shop --issuer https://login.shop.example");
     let host = "Host: login.shop.example\r\n";
     let at = |path: &str| node.client().request_with("GET", path, host, b"").unwrap();
     assert_eq!(at("/.well-known/openid-configuration").json::<Value>()["issuer"], "https://login.shop.example");
     assert_eq!((at("/jwks.json").status, at("/v1/kv/a").status, at("/t/acme/jwks.json").status), (200, 404, 404));
 
-    let guesses: Vec<u16> = (0..11).map(|_| ask(node, "guess", CREDENTIALS).status).collect();
+    let guesses: Vec<u16> = (0..11).map(|_| request_token(node, "guess", CREDENTIALS).status).collect();
     assert_eq!((guesses[0], guesses[9], guesses[10]), (401, 401, 429), "{guesses:?}");
     let begun = Instant::now();
-    let reply = ask(node, "guess", CREDENTIALS);
+    let reply = request_token(node, "guess", CREDENTIALS);
     assert_eq!((reply.status, reply.header("Retry-After")), (429, Some("6")), "{reply}");
     assert!(begun.elapsed() >= Duration::from_secs(1), "the answer comes late");
-    let reply = ask(node, &secret, CREDENTIALS);
+    let reply = request_token(node, &secret, CREDENTIALS);
     assert_eq!((reply.status, reply.header("Pragma")), (200, Some("no-cache")), "the right secret works: {reply}");
     wait_until("the audit has it", || {
-        let audit = konsulctl::done(node, "audit --json");
-        so(audit.contains("identity.refused") && audit.contains("acme/web"), audit)
+        let audit = konsulctl::run_ok(node, "audit --json");
+        ensure(audit.contains("identity.refused") && audit.contains("acme/web"), audit)
     });
     assert!(node.metric("konsul_issuer_requests_total", "result=\"invalid_client\"").unwrap() >= 10.0);
 }
@@ -227,8 +230,8 @@ fn errors_have_standard_codes_and_guessing_is_slowed_down() {
 fn a_signed_token_logs_in_until_its_client_is_disabled() {
     let cluster = cluster(1, 0, "");
     let node = &cluster.nodes[0];
-    let secret = acme(node);
-    let root = konsulctl::done(node, "acl enable");
+    let secret = create_tenant(node);
+    let root = konsulctl::run_ok(node, "acl enable");
     let call = |line: &str, body: &Value| {
         let (method, path) = line.split_once(' ').unwrap();
         let header = format!("X-Consul-Token: {root}\r\n");
@@ -246,7 +249,7 @@ fn a_signed_token_logs_in_until_its_client_is_disabled() {
     assert_eq!(entered.status, 200, "{entered}");
     assert_eq!(entered.json::<Token>().service_identities[0].service_name, "web");
     assert_eq!(call("PUT /v1/identity/client/acme/web", &json!({ "enabled": false })).status, 200);
-    assert_eq!(ask(node, &secret, CREDENTIALS).status, 401);
+    assert_eq!(request_token(node, &secret, CREDENTIALS).status, 401);
     let refused = node.client().request("POST", "/v1/acl/login", login.to_string().as_bytes()).unwrap();
     assert_eq!(refused.status, 403);
     assert!(refused.text().contains("is disabled"), "{refused}");
@@ -256,7 +259,7 @@ fn a_signed_token_logs_in_until_its_client_is_disabled() {
 }
 
 /// Starts the node with a clock that is this far ahead.
-fn start_ahead(node: &Node, by: &str) {
+fn start_with_clock_ahead(node: &Node, by: &str) {
     let (program, daemon) = (node.data_dir.with_file_name("konsuld-ahead"), env!("CARGO_BIN_EXE_konsuld"));
     let library = "$(ls /usr/lib/*/faketime/libfaketimeMT.so.1)";
     let script =
@@ -272,31 +275,31 @@ fn start_ahead(node: &Node, by: &str) {
 fn the_next_key_signs_after_a_month_and_the_old_one_is_forgotten_a_day_later() {
     let cluster = cluster(1, 0, "");
     let node = &cluster.nodes[0];
-    let secret = acme(node);
+    let secret = create_tenant(node);
     let first = key_ids(node);
-    start_ahead(node, "29d");
+    start_with_clock_ahead(node, "29d");
     cluster.wait_healthy();
     assert_eq!(key_ids(node), first);
-    start_ahead(node, "31d");
+    start_with_clock_ahead(node, "31d");
     cluster.wait_healthy();
     let second = wait_until("the keys are rotated", || {
         let now = key_ids(node);
-        so(now.len() == 3, format!("{now:?}"))?;
+        ensure(now.len() == 3, format!("{now:?}"))?;
         Ok(now)
     });
     assert_eq!(second[..2], first);
-    assert_eq!(part(&token(node, &secret), 0)["kid"], *second[1]);
-    start_ahead(node, "33d");
+    assert_eq!(jwt_part(&token(node, &secret), 0)["kid"], *second[1]);
+    start_with_clock_ahead(node, "33d");
     cluster.wait_healthy();
     wait_until("the old key is forgotten", || {
         let now = key_ids(node);
-        so(now == second[1..], format!("{now:?}"))
+        ensure(now == second[1..], format!("{now:?}"))
     });
 }
 
 /// Searches bytes for a factor of a published key's modulus, with which anyone could sign. First checks that the search finds a known
 /// factor.
-const FACTORS: &str = "
+const FACTOR_SEARCH_SCRIPT: &str = "
 import base64, json, sys
 found, size = sys.stdin.buffer.read(), 128
 windows = [int.from_bytes(found[at:at + size], 'big') for at in range(len(found) - size)]
@@ -310,14 +313,14 @@ for key in json.loads(sys.argv[1])['keys']:
 ";
 
 /// Restores the archive into a new cluster of one node, which may have the old sealing keys.
-fn restored(place: &Cluster, number: usize, sealing_keys: Option<&str>, archive: &[u8]) -> Node {
-    let node = place.stranger(number, "[cluster]\nform = \"init\"\n");
+fn restored(parent: &Cluster, number: usize, sealing_keys: Option<&str>, archive: &[u8]) -> Node {
+    let node = parent.extra_node(number, "[cluster]\nform = \"init\"\n");
     if let Some(keys) = sealing_keys {
         std::fs::create_dir_all(node.data_dir.join("secrets")).unwrap();
         std::fs::write(node.data_dir.join("secrets/sealing.key"), keys).unwrap();
     }
     node.start();
-    node.wait_waiting();
+    node.wait_joinable();
     konsulctl::form(&node);
     let restored = node.client().request("PUT", "/v1/cluster/archive?allow-cluster-change", archive).unwrap();
     assert_eq!((restored.status, &restored.json::<Value>()["tenants"]), (200, &1.into()), "{restored}");
@@ -328,7 +331,7 @@ fn restored(place: &Cluster, number: usize, sealing_keys: Option<&str>, archive:
 fn after_all_hosts_are_lost_an_archive_brings_the_issuer_back_and_holds_no_secret() {
     let cluster = cluster(1, 0, "");
     let node = &cluster.nodes[0];
-    let secret = acme(node);
+    let secret = create_tenant(node);
     let (before, old) = (documents(node).unwrap(), token(node, &secret));
     let keys_shown = node.get("/t/acme/jwks.json").unwrap().text();
     let archive = node.client().get("/v1/cluster/archive").unwrap().body;
@@ -342,32 +345,33 @@ fn after_all_hosts_are_lost_an_archive_brings_the_issuer_back_and_holds_no_secre
     let records = unpacked.unwrap();
     let texts: Vec<Vec<u8>> = stored.chain([records.clone(), node.log_text().into_bytes()]).collect();
     assert!(
-        texts.iter().filter(|bytes| holds(bytes, ISSUER.as_bytes())).count() >= 2,
+        texts.iter().filter(|bytes| contains_bytes(bytes, ISSUER.as_bytes())).count() >= 2,
         "the search finds what is there"
     );
-    assert!(!texts.iter().any(|bytes| holds(bytes, secret.as_bytes())), "the secret of a client is in clear");
-    let mut search = Command::new("python3").args(["-c", FACTORS, &keys_shown]).stdin(Stdio::piped()).spawn().unwrap();
+    assert!(!texts.iter().any(|bytes| contains_bytes(bytes, secret.as_bytes())), "the secret of a client is in clear");
+    let mut search =
+        Command::new("python3").args(["-c", FACTOR_SEARCH_SCRIPT, &keys_shown]).stdin(Stdio::piped()).spawn().unwrap();
     search.stdin.take().unwrap().write_all(&records).unwrap();
     assert!(search.wait().unwrap().success(), "a private key is in the archive");
 
     let same = restored(&cluster, 4, Some(&keys), &archive);
     assert_eq!(documents(&same).unwrap(), before, "with the old sealing key nothing changes for verifiers");
-    assert_eq!(part(&token(&same, &secret), 0), part(&old, 0));
+    assert_eq!(jwt_part(&token(&same, &secret), 0), jwt_part(&old, 0));
     same.kill9();
 
     let other = restored(&cluster, 5, None, &archive);
-    let (known, new) = (key_ids(&other), part(&token(&other, &secret), 0));
-    assert!(known.contains(&part(&old, 0)["kid"].as_str().unwrap().to_owned()), "old tokens are still accepted");
-    assert!(new["kid"] != part(&old, 0)["kid"] && known.contains(&new["kid"].as_str().unwrap().to_owned()));
+    let (known, new) = (key_ids(&other), jwt_part(&token(&other, &secret), 0));
+    assert!(known.contains(&jwt_part(&old, 0)["kid"].as_str().unwrap().to_owned()), "old tokens are still accepted");
+    assert!(new["kid"] != jwt_part(&old, 0)["kid"] && known.contains(&new["kid"].as_str().unwrap().to_owned()));
     other.kill9();
 
     // A cluster that does not support tenants still restores the keys and values.
-    let plain = cluster.stranger(6, "[tls]\nmode = \"off\"\n");
+    let plain = cluster.extra_node(6, "[tls]\nmode = \"off\"\n");
     plain.start();
     let restored = wait_until("it takes the archive", || {
         let reply = plain.client().request("PUT", "/v1/cluster/archive?allow-cluster-change", &archive);
         let reply = reply.map_err(|error| error.to_string())?;
-        so(reply.status == 200, reply.to_string())?;
+        ensure(reply.status == 200, reply.to_string())?;
         Ok(reply.json::<Value>())
     });
     plain.kill9();

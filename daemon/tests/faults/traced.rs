@@ -1,6 +1,6 @@
 //! Traces across several nodes, received by a real HTTP server and parsed with OpenTelemetry's own types.
 
-use crate::support::node::{own_program, tail};
+use crate::support::node::{own_binary, tail};
 use crate::support::{Cluster, Node, Options, wait_until};
 use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
@@ -57,7 +57,7 @@ impl Collector {
     }
 
     /// Returns whether any request contained these bytes.
-    fn saw(&self, bytes: &[u8]) -> bool {
+    fn has_received(&self, bytes: &[u8]) -> bool {
         self.received.bodies.lock().unwrap().windows(bytes.len()).any(|window| window == bytes)
     }
 }
@@ -96,10 +96,12 @@ fn serve(stream: TcpStream, received: &Received) {
         let spans = of_node.scope_spans.into_iter().flat_map(|scope| scope.spans);
         received.spans.lock().unwrap().extend(spans.map(|span| (node.clone(), span)));
     }
-    let answer = ExportTraceServiceResponse { partial_success: None }.encode_to_vec();
-    let head =
-        format!("HTTP/1.1 200 OK\r\nContent-Type: application/x-protobuf\r\nContent-Length: {}\r\n\r\n", answer.len());
-    from.get_mut().write_all(&[head.as_bytes(), &answer].concat()).unwrap();
+    let response = ExportTraceServiceResponse { partial_success: None }.encode_to_vec();
+    let head = format!(
+        "HTTP/1.1 200 OK\r\nContent-Type: application/x-protobuf\r\nContent-Length: {}\r\n\r\n",
+        response.len()
+    );
+    from.get_mut().write_all(&[head.as_bytes(), &response].concat()).unwrap();
 }
 
 fn configure(node: &Node, endpoint: &str, ratio: &str) {
@@ -190,13 +192,13 @@ fn a_write_on_a_follower_is_one_trace_over_two_nodes_without_the_key_and_the_val
         "a request that is not sampled sends nothing"
     );
     for hidden in ["hidden", "33333333", "consistent"] {
-        assert!(!collector.saw(hidden.as_bytes()), "{hidden} was sent");
+        assert!(!collector.has_received(hidden.as_bytes()), "{hidden} was sent");
     }
 }
 
 #[test]
 #[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
-fn a_leader_that_knows_nothing_of_traces_is_asked_as_before() {
+fn forwarding_works_with_a_leader_without_tracing() {
     let before = PathBuf::from(std::env::var_os("PREVIOUS_KONSULD").expect("PREVIOUS_KONSULD names a program"));
     let collector = Collector::start("127.0.0.1:0");
     let cluster = Cluster::prepare(Options { nodes: 3, ..Options::default() });
@@ -208,7 +210,7 @@ fn a_leader_that_knows_nothing_of_traces_is_asked_as_before() {
     let follower = &cluster.nodes[cluster.followers()[0]];
     follower.terminate();
     configure(follower, &collector.endpoint(), "1.0");
-    follower.install(&own_program());
+    follower.install(&own_binary());
     follower.start();
     cluster.wait_healthy();
     for n in 0..10 {

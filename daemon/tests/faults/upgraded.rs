@@ -1,8 +1,8 @@
 //! A cluster is upgraded from the previous version to this one, rolled back and upgraded again, while clients write and read.
 
-use crate::linear::Recording;
-use crate::support::node::own_program;
-use crate::support::wait::so;
+use crate::linearizability::Recording;
+use crate::support::node::own_binary;
+use crate::support::wait::ensure;
 use crate::support::workload::longest_gap;
 use crate::support::{Cluster, Node, Options, Writers, check_writes, konsulctl, wait_until};
 use konsul_api::upgrade::UpgradeStatus;
@@ -12,14 +12,14 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 /// Requests without a response time out early, and snapshots are built frequently.
-const RAFT: &str = "hold = \"1s\"\npropose_timeout = \"1s\"\nsnapshot_entries = 500\nkeep_entries = 100";
+const RAFT_CONFIG: &str = "hold = \"1s\"\npropose_timeout = \"1s\"\nsnapshot_entries = 500\nkeep_entries = 100";
 /// The newest cluster version that the previous binary supports.
-const OLD: u32 = 4;
+const PREVIOUS_VERSION: u32 = 4;
 
 /// Installs another binary on one node after the other under load: followers first and the leader last, like scripts/rolling-upgrade.
 /// Before each node is changed, the others are healthy and clients have made progress. The history must be linearizable, no write may be
 /// lost, and the leader must hand over before it stops.
-fn roll(cluster: &Cluster, name: &str, to: &Path) {
+fn rolling_upgrade(cluster: &Cluster, name: &str, to: &Path) {
     // The recorded clients use the same keys each time.
     cluster.nodes[cluster.leader()].client().request("DELETE", "/v1/kv/l/?recurse", b"").unwrap();
     let storm = Writers::start(&cluster.addresses(), 6, name);
@@ -31,13 +31,13 @@ fn roll(cluster: &Cluster, name: &str, to: &Path) {
     for at in (0..cluster.nodes.len()).filter(|at| *at != last).chain([last]) {
         let transfers = || cluster.nodes[at].log_text().matches("leadership was transferred").count();
         let before = transfers();
-        exchange(&cluster.nodes[at], to, at != last);
+        swap_binary(&cluster.nodes[at], to, at != last);
         assert!(at != last || transfers() > before, "{name}: writes waited for an election");
         cluster.wait_healthy();
         storm.wait_progress(300);
     }
     let ended = Instant::now();
-    recording.judge(1000);
+    recording.assert_linearizable(1000);
     let written = storm.finish();
     check_writes(&cluster.nodes.iter().collect::<Vec<_>>(), &format!("{name}/"), &written);
     cluster.assert_digests_equal();
@@ -47,7 +47,7 @@ fn roll(cluster: &Cluster, name: &str, to: &Path) {
 }
 
 /// Stops the node like systemd, and starts it with the other binary.
-fn exchange(node: &Node, to: &Path, rebuild: bool) {
+fn swap_binary(node: &Node, to: &Path, rebuild: bool) {
     node.terminate();
     if rebuild {
         // The node rebuilds its state from a snapshot and a log that the other binary wrote.
@@ -58,7 +58,7 @@ fn exchange(node: &Node, to: &Path, rebuild: bool) {
 }
 
 /// Returns the upgrade status of a node with this version. The previous version does not have this route.
-fn upgrade(node: &Node) -> UpgradeStatus {
+fn upgrade_status(node: &Node) -> UpgradeStatus {
     let reply = node.get("/v1/cluster/upgrade").unwrap();
     assert_eq!(reply.status, 200, "{reply}");
     reply.json()
@@ -70,7 +70,7 @@ fn wait_snapshots(cluster: &Cluster) {
     for node in &cluster.nodes {
         wait_until(&format!("{} has a snapshot", node.name), || {
             let index = node.metric("konsul_raft_snapshot_index", "")?;
-            so(index > 0.0, format!("index {index}"))
+            ensure(index > 0.0, format!("index {index}"))
         });
     }
 }
@@ -85,7 +85,7 @@ fn too_old_to_join(cluster: &Cluster, node: &Node, before: &Path) {
     node.wait_log(&["not admitted", "the cluster is at version", "install konsuld"]);
     node.kill9();
     node.wipe();
-    node.install(&own_program());
+    node.install(&own_binary());
     node.start();
     cluster.wait_healthy();
     cluster.assert_digests_equal();
@@ -97,7 +97,7 @@ fn too_old_to_run(cluster: &Cluster, before: &Path, own: &Path) {
     node.terminate();
     node.install(before);
     node.start();
-    assert_eq!(node.ended().code(), Some(5), "an older program runs in a cluster that it does not understand");
+    assert_eq!(node.wait_exit().code(), Some(5), "an older program runs in a cluster that it does not understand");
     node.install(own);
     node.start();
     cluster.wait_healthy();
@@ -108,43 +108,46 @@ fn too_old_to_run(cluster: &Cluster, before: &Path, own: &Path) {
 fn an_upgrade_goes_forward_and_back_and_forward_under_load_and_nothing_is_lost() {
     let before =
         std::env::var_os("PREVIOUS_KONSULD").expect("PREVIOUS_KONSULD names the konsuld of the version before");
-    let (before, own) = (PathBuf::from(before), own_program());
-    let cluster = Cluster::prepare(Options { nodes: 3, raft: RAFT, ..Options::default() });
+    let (before, own) = (PathBuf::from(before), own_binary());
+    let cluster = Cluster::prepare(Options { nodes: 3, raft: RAFT_CONFIG, ..Options::default() });
     for node in &cluster.nodes {
         node.install(&before);
         node.start();
     }
     cluster.wait_healthy();
-    roll(&cluster, "on", &own);
-    let status = upgrade(&cluster.nodes[0]);
-    assert!(status.cluster_version == OLD && status.newest == VERSION_MAX && status.blocked.is_empty(), "{status:?}");
+    rolling_upgrade(&cluster, "on", &own);
+    let status = upgrade_status(&cluster.nodes[0]);
+    assert!(
+        status.cluster_version == PREVIOUS_VERSION && status.newest == VERSION_MAX && status.blocked.is_empty(),
+        "{status:?}"
+    );
     wait_snapshots(&cluster);
-    roll(&cluster, "back", &before);
+    rolling_upgrade(&cluster, "back", &before);
     wait_snapshots(&cluster);
     let first = &cluster.nodes[cluster.followers()[0]];
-    exchange(first, &own, false);
+    swap_binary(first, &own, false);
     cluster.wait_healthy();
     // A host that lost its data joins again, while a node with the previous version leads.
     first.terminate();
     first.wipe();
     first.start();
     cluster.wait_healthy();
-    if VERSION_MAX > OLD {
+    if VERSION_MAX > PREVIOUS_VERSION {
         // The upgrade cannot be finalized while any node runs the previous version.
-        assert_eq!(upgrade(first).blocked.len(), 2, "{:?}", upgrade(first));
-        let why = konsulctl::failed(first, "upgrade finalize");
+        assert_eq!(upgrade_status(first).blocked.len(), 2, "{:?}", upgrade_status(first));
+        let why = konsulctl::run_failing(first, "upgrade finalize");
         assert!(why.contains("install the newer version there"), "{why}");
     }
-    roll(&cluster, "on_again", &own);
-    konsulctl::done(first, "upgrade finalize");
+    rolling_upgrade(&cluster, "on_again", &own);
+    konsulctl::run_ok(first, "upgrade finalize");
     for node in &cluster.nodes {
         wait_until(&format!("{} is at the newest version", node.name), || {
-            let status = upgrade(node);
-            so(status.cluster_version == VERSION_MAX, format!("{status:?}"))
+            let status = upgrade_status(node);
+            ensure(status.cluster_version == VERSION_MAX, format!("{status:?}"))
         });
     }
-    konsulctl::done(first, "cluster compare");
-    if VERSION_MAX > OLD {
+    konsulctl::run_ok(first, "cluster compare");
+    if VERSION_MAX > PREVIOUS_VERSION {
         too_old_to_run(&cluster, &before, &own);
         too_old_to_join(&cluster, &cluster.nodes[cluster.followers()[0]], &before);
     }
@@ -156,7 +159,7 @@ fn a_restore_into_the_previous_version_warns_of_another_datacenter() {
     let before = PathBuf::from(std::env::var_os("PREVIOUS_KONSULD").expect("PREVIOUS_KONSULD names a binary"));
     let source = Cluster::with(Options { nodes: 1, http: "datacenter = \"fra1\"\n", ..Options::default() });
     let archive = source.dir.join("fra1.kbs").display().to_string();
-    konsulctl::done(&source.nodes[0], &format!("snapshot save {archive}"));
+    konsulctl::run_ok(&source.nodes[0], &format!("snapshot save {archive}"));
     let target = Cluster::prepare(Options { nodes: 1, ..Options::default() });
     let node = &target.nodes[0];
     node.install(&before);
@@ -164,7 +167,7 @@ fn a_restore_into_the_previous_version_warns_of_another_datacenter() {
     target.wait_healthy();
     let restore = format!("snapshot restore {archive} --allow-cluster-change");
     for option in ["--dry-run", "--yes"] {
-        let printed = konsulctl::done(node, &format!("{restore} {option}"));
+        let printed = konsulctl::run_ok(node, &format!("{restore} {option}"));
         assert!(printed.contains("was fra1, and is dc1"), "{printed}");
     }
     let output = konsulctl::run(node, &format!("{restore} --yes --konsuld {archive}.absent"));

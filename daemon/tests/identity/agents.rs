@@ -9,7 +9,7 @@ use ring::rand::SystemRandom;
 use std::time::Duration;
 use tempfile::TempDir;
 
-const LIFE: Duration = Duration::from_secs(3600);
+const CERT_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// Creates a token with which any number of hosts may join as agents.
 async fn token(node: &Node) -> Token {
@@ -45,7 +45,7 @@ fn rows(node: &Node, name: &str) -> HostRows {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_joins_as_an_agent_and_its_name_is_free_after_its_removal() {
-    let n1 = Node::found("n1", LIFE).await;
+    let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let token = token(&n1).await;
     let (old, new) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let identity = join(&token, "web7", &old).await.unwrap();

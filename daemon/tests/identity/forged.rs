@@ -3,14 +3,14 @@
 use konsuld::cluster::token::{self, Purpose, Token};
 use sha2::Digest as _;
 
-pub(crate) fn made_up(purpose: Purpose) -> Token {
+pub(crate) fn unknown_token(purpose: Purpose) -> Token {
     token::generate(purpose, Vec::new(), &ring::rand::SystemRandom::new()).unwrap()
 }
 
 /// Returns a token with the id of a real one, but another secret.
-pub(crate) fn guessed(real: &Token) -> Token {
+pub(crate) fn with_wrong_secret(real: &Token) -> Token {
     let purpose = real.purpose();
-    let (real, other) = (real.render(), made_up(purpose).render());
+    let (real, other) = (real.render(), unknown_token(purpose).render());
     let parts = |text: &str| text.split('.').map(str::to_owned).collect::<Vec<_>>();
     let (mut real, other) = (parts(&real), parts(&other));
     real[2] = other[2].clone();

@@ -1,7 +1,7 @@
 //! Joining with a token, and the reasons for which it is refused.
 
-use crate::forged::{guessed, made_up};
-use crate::node::{Node, applicant, now_ms, port, promise, told, wait_for, writes};
+use crate::forged::{unknown_token, with_wrong_secret};
+use crate::node::{Node, applicant, can_write, now_ms, port, promise, response_text, wait_for};
 use konsul_state::RevokeJoinToken;
 use konsuld::cluster::datacenter::ReportedDatacenter;
 use konsuld::cluster::enrol::{
@@ -17,22 +17,22 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tempfile::TempDir;
 
-const LIFE: Duration = Duration::from_secs(3600);
+const CERT_LIFETIME: Duration = Duration::from_secs(3600);
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn stranger(name: &str, dir: &TempDir) -> Applicant {
+fn new_applicant(name: &str, dir: &TempDir) -> Applicant {
     applicant(name, "127.0.0.1:1", &IdentityFiles::in_data_dir(dir.path()))
 }
 
 async fn refused(token: &Token, node: &Node, me: &Applicant) -> (RefusalCode, String) {
     match request_join(token, &node.rpc, me).await.unwrap() {
         JoinOutcome::Refused { code, why } => (code, why),
-        other => panic!("{}", told(&other)),
+        other => panic!("{}", response_text(&other)),
     }
 }
 
 /// Returns the outcomes of all audit rows about joining, the oldest first.
-fn audited(node: &Node) -> Vec<String> {
+fn audit_outcomes(node: &Node) -> Vec<String> {
     let view = node.consensus.state().view().unwrap();
     let rows = view.audit(None, 1_000).unwrap();
     rows.iter().filter(|row| row.event.event == "join").map(|row| row.event.outcome.to_owned()).collect()
@@ -40,15 +40,15 @@ fn audited(node: &Node) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_become_a_cluster_with_one_token_and_no_file_copied() {
-    let n1 = Node::found("n1", LIFE).await;
+    let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let token = n1.token(2, HOUR).await;
-    let n2 = n1.admit("n2", &token, LIFE).await;
+    let n2 = n1.admit("n2", &token, CERT_LIFETIME).await;
     wait_for("n2 votes", || n1.voters() == 2).await;
     // The request goes to a follower, which names the leader.
-    let n3 = n2.admit("n3", &token, LIFE).await;
+    let n3 = n2.admit("n3", &token, CERT_LIFETIME).await;
     wait_for("n3 votes", || n1.voters() == 3).await;
     for node in [&n1, &n2, &n3] {
-        assert!(writes(node, b"x").await);
+        assert!(can_write(node, b"x").await);
         let own = node.authority.tls().own_cert().unwrap().certified.unwrap();
         assert_eq!(own.member.unwrap().node_id, node.id());
     }
@@ -57,9 +57,9 @@ async fn three_nodes_become_a_cluster_with_one_token_and_no_file_copied() {
         can(&n2) && can(&n3)
     })
     .await;
-    wait_for("both joins are audited", || audited(&n1) == ["ok", "ok"]).await;
+    wait_for("both joins are audited", || audit_outcomes(&n1) == ["ok", "ok"]).await;
     let dir = TempDir::new().unwrap();
-    let (code, why) = refused(&token, &n1, &stranger("n4", &dir)).await;
+    let (code, why) = refused(&token, &n1, &new_applicant("n4", &dir)).await;
     assert_eq!(code, RefusalCode::Spent, "{why}");
     for node in [n3, n2, n1] {
         node.end().await;
@@ -68,14 +68,14 @@ async fn three_nodes_become_a_cluster_with_one_token_and_no_file_copied() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_valid_token_an_attempt_is_refused_and_audited_and_changes_nothing() {
-    let n1 = Node::found("n1", LIFE).await;
+    let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let dir = TempDir::new().unwrap();
-    let me = stranger("n2", &dir);
+    let me = new_applicant("n2", &dir);
     let good = n1.token(1, HOUR).await;
     let Purpose::Join { pin } = good.purpose() else { panic!("a join token") };
 
-    let (unknown, _) = refused(&made_up(Purpose::Join { pin }), &n1, &me).await;
-    let (wrong, _) = refused(&guessed(&good), &n1, &me).await;
+    let (unknown, _) = refused(&unknown_token(Purpose::Join { pin }), &n1, &me).await;
+    let (wrong, _) = refused(&with_wrong_secret(&good), &n1, &me).await;
     assert_eq!((unknown, wrong), (RefusalCode::Token, RefusalCode::Token), "both get the same answer");
 
     let expired = n1.token(1, Duration::from_millis(1)).await;
@@ -89,20 +89,20 @@ async fn without_a_valid_token_an_attempt_is_refused_and_audited_and_changes_not
     let (code, why) = refused(&revoked, &n1, &me).await;
     assert!(code == RefusalCode::Spent && why.contains("revoked"), "{why}");
 
-    let of_another_cluster = made_up(Purpose::Join { pin: [9; 32] });
+    let of_another_cluster = unknown_token(Purpose::Join { pin: [9; 32] });
     let error = request_join(&of_another_cluster, &n1.rpc, &me).await.err().unwrap();
     assert!(matches!(error, JoinCallError::Call { source: EnrolError::Tls { .. }, .. }), "{error:?}");
 
-    let (code, why) = refused(&good, &n1, &stranger("n1", &TempDir::new().unwrap())).await;
+    let (code, why) = refused(&good, &n1, &new_applicant("n1", &TempDir::new().unwrap())).await;
     assert!(code == RefusalCode::Name && why.contains("is running"), "the leader's own name: {why}");
-    let (code, _) = refused(&good, &n1, &stranger("no name", &TempDir::new().unwrap())).await;
+    let (code, _) = refused(&good, &n1, &new_applicant("no name", &TempDir::new().unwrap())).await;
     assert_eq!(code, RefusalCode::Name);
 
-    wait_for("all are audited", || audited(&n1).len() >= 6).await;
-    assert!(audited(&n1).iter().all(|outcome| outcome.starts_with("refused: ")), "{:?}", audited(&n1));
+    wait_for("all are audited", || audit_outcomes(&n1).len() >= 6).await;
+    assert!(audit_outcomes(&n1).iter().all(|outcome| outcome.starts_with("refused: ")), "{:?}", audit_outcomes(&n1));
     assert_eq!(n1.consensus.status().members.len(), 1);
     // None of these requests used up the valid token.
-    let n2 = n1.admit("n2", &good, LIFE).await;
+    let n2 = n1.admit("n2", &good, CERT_LIFETIME).await;
     wait_for("n2 votes", || n1.voters() == 2).await;
     n2.end().await;
     n1.end().await;
@@ -110,12 +110,12 @@ async fn without_a_valid_token_an_attempt_is_refused_and_audited_and_changes_not
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_right_token_works_however_many_wrong_ones_came_from_the_same_address() {
-    let n1 = Node::found("n1", LIFE).await;
+    let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let (good, dir) = (n1.token(1, HOUR).await, TempDir::new().unwrap());
     for _ in 0..12 {
-        assert_eq!(refused(&guessed(&good), &n1, &stranger("n2", &dir)).await.0, RefusalCode::Token);
+        assert_eq!(refused(&with_wrong_secret(&good), &n1, &new_applicant("n2", &dir)).await.0, RefusalCode::Token);
     }
-    let n2 = n1.admit("n2", &good, LIFE).await;
+    let n2 = n1.admit("n2", &good, CERT_LIFETIME).await;
     wait_for("n2 votes", || n1.voters() == 2).await;
     n2.end().await;
     n1.end().await;
@@ -123,18 +123,19 @@ async fn the_right_token_works_however_many_wrong_ones_came_from_the_same_addres
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_too_old_learns_which_version_is_needed_and_its_token_stays_valid() {
-    let n1 = Node::found("n1", LIFE).await;
+    let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     wait_for("the newest cluster version", || n1.consensus.cluster_version().unwrap() == SupportedVersions::OWN.newest)
         .await;
     let token = n1.token(1, HOUR).await;
     let dir = TempDir::new().unwrap();
-    let old = Applicant { versions: SupportedVersions::LEGACY, ..stranger("n2", &dir) };
+    let old = Applicant { versions: SupportedVersions::LEGACY, ..new_applicant("n2", &dir) };
     let (code, why) = refused(&token, &n1, &old).await;
     let needed = format!("the cluster is at version {}", SupportedVersions::OWN.newest);
     assert!(code == RefusalCode::Version && why.contains(&needed) && why.contains("install konsuld"), "{why}");
     assert_eq!(n1.consensus.status().members.len(), 1);
-    wait_for("the refusal is audited", || audited(&n1).iter().any(|outcome| outcome.starts_with("refused: "))).await;
-    let n2 = n1.admit("n2", &token, LIFE).await;
+    wait_for("the refusal is audited", || audit_outcomes(&n1).iter().any(|outcome| outcome.starts_with("refused: ")))
+        .await;
+    let n2 = n1.admit("n2", &token, CERT_LIFETIME).await;
     wait_for("n2 votes", || n1.voters() == 2).await;
     for node in [n2, n1] {
         node.end().await;
@@ -143,7 +144,7 @@ async fn a_node_that_is_too_old_learns_which_version_is_needed_and_its_token_sta
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recorded_request_is_refused_on_another_connection() {
-    let n1 = Node::found("n1", LIFE).await;
+    let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let token = n1.token(5, HOUR).await;
     let trust = JoinTrust::Pinned(n1.authority.pin().unwrap().unwrap());
     let body = EnrolRequest {
@@ -165,11 +166,11 @@ async fn a_recorded_request_is_refused_on_another_connection() {
         b"something else".to_vec()
     };
     enrol(&n1.rpc, &trust, record, HOUR).await.unwrap();
-    let answer = |enrolled: konsuld::peer::EnrolResponse| {
+    let response = |enrolled: konsuld::peer::EnrolResponse| {
         let envelope = Envelope::decode(&enrolled.payload).unwrap();
         EnrolResponse::decode(envelope.body).unwrap()
     };
-    let replayed = answer(enrol(&n1.rpc, &trust, |_| recorded.clone(), HOUR).await.unwrap());
+    let replayed = response(enrol(&n1.rpc, &trust, |_| recorded.clone(), HOUR).await.unwrap());
     assert!(matches!(replayed, EnrolResponse::Refused { code: RefusalCode::Token, .. }), "{replayed:?}");
     // The proof covers the request, so a changed name is refused even on the same connection.
     let altered = |exporter: &[u8; 32]| {
@@ -177,15 +178,15 @@ async fn a_recorded_request_is_refused_on_another_connection() {
         let other = EnrolRequest { name: "evil".to_owned(), ..EnrolRequest::decode(&body).unwrap() }.encode();
         Envelope { body: &other, proof: Some(proof) }.encode()
     };
-    let altered = answer(enrol(&n1.rpc, &trust, altered, HOUR).await.unwrap());
+    let altered = response(enrol(&n1.rpc, &trust, altered, HOUR).await.unwrap());
     assert!(matches!(altered, EnrolResponse::Refused { code: RefusalCode::Token, .. }), "{altered:?}");
     assert_eq!(n1.consensus.status().members.len(), 1);
     n1.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_joiner_that_missed_the_answer_asks_again_and_takes_no_second_place() {
-    let n1 = Node::found("n1", LIFE).await;
+async fn a_join_that_is_retried_after_a_lost_response_counts_once() {
+    let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let token = n1.token(1, HOUR).await;
     let dir = TempDir::new().unwrap();
     let (_listener, rpc) = port().await;
@@ -194,32 +195,32 @@ async fn a_joiner_that_missed_the_answer_asks_again_and_takes_no_second_place() 
     for _ in 0..3 {
         match join(&token, &n1.rpc, &me()).await.unwrap() {
             JoinOutcome::Admitted(admitted) => ids.push(admitted.node_id),
-            other => panic!("{}", told(&other)),
+            other => panic!("{}", response_text(&other)),
         }
     }
     assert!(ids[0] == ids[1] && ids[1] == ids[2], "{ids:?}");
     assert_eq!(n1.consensus.status().members.len(), 2);
-    let (code, why) = refused(&token, &n1, &stranger("n3", &TempDir::new().unwrap())).await;
+    let (code, why) = refused(&token, &n1, &new_applicant("n3", &TempDir::new().unwrap())).await;
     assert_eq!(code, RefusalCode::Spent, "{why}");
     n1.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_guesses_fail_and_disturb_no_other_client() {
-    let n1 = Node::found("n1", LIFE).await;
+    let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let good = n1.token(1, HOUR).await;
-    let n2 = n1.admit("n2", &n1.token(1, HOUR).await, LIFE).await;
+    let n2 = n1.admit("n2", &n1.token(1, HOUR).await, CERT_LIFETIME).await;
     wait_for("n2 votes", || n1.voters() == 2).await;
     let term = n1.consensus.status().term;
     let mut refusals = HashMap::new();
     let mut guesses = tokio::task::JoinSet::new();
     for n in 0..1_000 {
-        let (rpc, guess) = (n1.rpc.clone(), guessed(&good));
+        let (rpc, guess) = (n1.rpc.clone(), with_wrong_secret(&good));
         guesses.spawn(async move {
             let dir = TempDir::new().unwrap();
-            match request_join(&guess, &rpc, &stranger(&format!("g{n}"), &dir)).await {
+            match request_join(&guess, &rpc, &new_applicant(&format!("g{n}"), &dir)).await {
                 Ok(JoinOutcome::Refused { code, .. }) => Some(code),
-                Ok(other) => panic!("{}", told(&other)),
+                Ok(other) => panic!("{}", response_text(&other)),
                 // The port serves only a few connections without a certificate at a time, and rejects the others unread.
                 Err(_) => None,
             }
@@ -229,7 +230,7 @@ async fn a_thousand_guesses_fail_and_disturb_no_other_client() {
             *refusals.entry(guesses.join_next().await.unwrap().unwrap()).or_insert(0) += 1;
         }
         if n % 100 == 0 {
-            assert!(writes(&n2, b"meanwhile").await);
+            assert!(can_write(&n2, b"meanwhile").await);
         }
     }
     while let Some(code) = guesses.join_next().await {
@@ -240,14 +241,14 @@ async fn a_thousand_guesses_fail_and_disturb_no_other_client() {
     let text = n1.metrics.encode();
     assert!(text.contains("result=\"bad_proof\""), "{text}");
     assert_eq!((n1.consensus.status().term, n1.consensus.status().members.len()), (term, 2));
-    let rows = audited(&n1).len();
+    let rows = audit_outcomes(&n1).len();
     assert!(rows < 200, "{rows} rows of the audit for a thousand guesses");
     n2.end().await;
     n1.end().await;
 }
 
 /// Returns the response of a node that is in no cluster to an enrolment request.
-fn newcomers_word(token: Option<&Token>, exporter: &[u8; 32], request: &[u8]) -> (EnrolResponse, bool) {
+fn enrol_response(token: Option<&Token>, exporter: &[u8; 32], request: &[u8]) -> (EnrolResponse, bool) {
     let bytes = respond_as_newcomer(token, &promise(), exporter, request);
     let envelope = Envelope::decode(&bytes).unwrap();
     let bound = ProofBinding { exporter, request: envelope.body };
@@ -259,7 +260,8 @@ fn newcomers_word(token: Option<&Token>, exporter: &[u8; 32], request: &[u8]) ->
 
 #[test]
 fn nodes_without_a_cluster_promise_only_to_holders_of_the_same_token_and_prove_theirs() {
-    let (ours, theirs) = (made_up(Purpose::Bootstrap { nodes: 3 }), made_up(Purpose::Bootstrap { nodes: 3 }));
+    let (ours, theirs) =
+        (unknown_token(Purpose::Bootstrap { nodes: 3 }), unknown_token(Purpose::Bootstrap { nodes: 3 }));
     let exporter = [1; 32];
     let request = |token: &Token, exporter: &[u8; 32]| {
         let request = EnrolRequest {
@@ -277,7 +279,7 @@ fn nodes_without_a_cluster_promise_only_to_holders_of_the_same_token_and_prove_t
         Envelope { body: &body, proof: Some(proof) }.encode()
     };
     let good = request(&ours, &exporter);
-    assert_eq!(newcomers_word(Some(&ours), &exporter, &good), (EnrolResponse::NotMember { promised: true }, true));
+    assert_eq!(enrol_response(Some(&ours), &exporter, &good), (EnrolResponse::NotMember { promised: true }, true));
     let strangers = [
         (Some(&ours), request(&theirs, &exporter)),
         (Some(&ours), request(&ours, &[2; 32])),
@@ -285,7 +287,7 @@ fn nodes_without_a_cluster_promise_only_to_holders_of_the_same_token_and_prove_t
         (Some(&ours), b"nonsense".to_vec()),
     ];
     for (token, request) in strangers {
-        let (answer, proven) = newcomers_word(token, &exporter, &request);
-        assert!(matches!(answer, EnrolResponse::Refused { .. }) && !proven, "{answer:?}");
+        let (response, proven) = enrol_response(token, &exporter, &request);
+        assert!(matches!(response, EnrolResponse::Refused { .. }) && !proven, "{response:?}");
     }
 }

@@ -41,16 +41,16 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) const CLUSTER: [u8; 16] = [7; 16];
 /// A small cluster reaches any state within this time, or never.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn now_ms() -> u64 {
     Clock::start().wall().as_millis()
 }
 
 /// Waits until the condition holds.
-pub(crate) async fn wait_for(what: &str, mut look: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !look() {
+pub(crate) async fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+    let end = Instant::now() + WAIT_TIMEOUT;
+    while !condition() {
         assert!(Instant::now() < end, "never: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -104,8 +104,8 @@ impl PeerHandler for Handler {
     }
 
     async fn forward(&self, from: PeerIdentity, request: Bytes) -> Bytes {
-        let asker = RequestingMember { node_id: from.node_id, name: from.name, is_id_certified: from.is_id_certified };
-        self.consensus.server().respond(asker, request, Some(&self.authority)).await
+        let caller = RequestingMember { node_id: from.node_id, name: from.name, is_id_certified: from.is_id_certified };
+        self.consensus.server().respond(caller, request, Some(&self.authority)).await
     }
 
     async fn join(&self, _from: PeerIdentity, _request: Bytes) -> Bytes {
@@ -180,15 +180,15 @@ pub(crate) struct NodeOptions {
     pub(crate) dir: TempDir,
     pub(crate) name: String,
     pub(crate) node_id: u64,
-    pub(crate) former: bool,
+    pub(crate) is_founder: bool,
     pub(crate) material: Material,
-    pub(crate) life: Duration,
+    pub(crate) cert_lifetime: Duration,
     pub(crate) port: (TcpListener, String),
 }
 
 impl Node {
     /// Starts the first node of a new cluster.
-    pub(crate) async fn found(name: &str, lifetime: Duration) -> Node {
+    pub(crate) async fn bootstrap(name: &str, lifetime: Duration) -> Node {
         let dir = TempDir::new().unwrap();
         let files = IdentityFiles::in_data_dir(dir.path());
         let mut keys = SealingKeys::in_data_dir(dir.path()).unwrap();
@@ -197,20 +197,28 @@ impl Node {
         let term = IssuePeriod { now_ms: now_ms(), lifetime };
         let material = identity::create_ca(&files, &mut keys, &first, term).unwrap();
         let (name, port) = (name.to_owned(), port().await);
-        let node =
-            Node::start(NodeOptions { dir, name, node_id: 1, former: true, material, life: lifetime, port }).await;
+        let node = Node::start(NodeOptions {
+            dir,
+            name,
+            node_id: 1,
+            is_founder: true,
+            material,
+            cert_lifetime: lifetime,
+            port,
+        })
+        .await;
         node.consensus.membership().write_formation().await.unwrap();
-        let authority = node.authority.clone();
+        let ca = node.authority.clone();
         // A new member becomes a voter without having been healthy for ten seconds.
         let before = node.consensus.membership().autopilot_config().unwrap();
         let policy = AutopilotConfig { server_stabilization: Duration::from_millis(100), ..before.config.clone() };
         assert!(node.consensus.membership().set_autopilot_config(&before, &policy).await.unwrap());
-        wait_for("the CA is in the state", || authority.stored().unwrap().is_some()).await;
+        wait_for("the CA is in the state", || ca.stored().unwrap().is_some()).await;
         node
     }
 
-    pub(crate) async fn start(seat: NodeOptions) -> Node {
-        let NodeOptions { dir, name, node_id, former: is_founder, material, life, port: (listener, rpc) } = seat;
+    pub(crate) async fn start(options: NodeOptions) -> Node {
+        let NodeOptions { dir, name, node_id, is_founder, material, cert_lifetime, port: (listener, rpc) } = options;
         let (metrics, clock, stop) = (Metrics::new(&name, "dc1"), Clock::start(), CancellationToken::new());
         let mut storage = storage(&dir, &metrics);
         let identity = Identity { cluster_id: CLUSTER, node_id, name: name.clone(), is_founder, epoch: 0 };
@@ -236,11 +244,11 @@ impl Node {
         };
         let consensus = Consensus::start(parts, is_founder && fresh).await.unwrap();
         let keys = SealingKeys::in_data_dir(dir.path()).unwrap();
-        let authority = ClusterCa::new(consensus.clone(), tls.clone(), keys, life, clock);
+        let ca = ClusterCa::new(consensus.clone(), tls.clone(), keys, cert_lifetime, clock);
         let audit = Audit::new(clock, metrics.cluster.clone());
         let enroller = Enroller::new(EnrollerParts {
             consensus: consensus.clone(),
-            ca: Some(authority.clone()),
+            ca: Some(ca.clone()),
             audit: audit.clone(),
             clock,
             token: None,
@@ -252,7 +260,7 @@ impl Node {
         let handler = Handler {
             local,
             consensus: consensus.clone(),
-            authority: authority.clone(),
+            authority: ca.clone(),
             enroller: enroller.into(),
             snapshots,
         };
@@ -267,9 +275,9 @@ impl Node {
         );
         tasks.spawn(peers);
         let files = IdentityFiles::in_data_dir(dir.path());
-        tasks.spawn(IdentityRenewer::new(authority.clone(), files, metrics.identity.clone()).run(stop.clone()));
+        tasks.spawn(IdentityRenewer::new(ca.clone(), files, metrics.identity.clone()).run(stop.clone()));
         tasks.spawn(audit.clone().run(consensus.clone(), stop.clone()));
-        let issuer = Issuer::new(consensus.clone(), Some(&authority), audit.clone(), clock, metrics.issuer.clone());
+        let issuer = Issuer::new(consensus.clone(), Some(&ca), audit.clone(), clock, metrics.issuer.clone());
         let duties = LeaderDeps {
             consensus: consensus.clone(),
             metrics: metrics.clone(),
@@ -280,12 +288,12 @@ impl Node {
             configured_voters: 0,
             critical_after: Duration::from_secs(8),
             audit_retention: None,
-            ca: Some(authority.clone()),
+            ca: Some(ca.clone()),
             address: OwnAddress::new(consensus.clone(), None, ([127, 0, 0, 1], 0).into()),
             agents: AgentLiveness::new(clock),
         };
         tasks.spawn(leader::run(duties, stop.clone()));
-        Node { consensus, authority, metrics, rpc, dir, pool, tasks, stop }
+        Node { consensus, authority: ca, metrics, rpc, dir, pool, tasks, stop }
     }
 
     /// Creates a token with which this many nodes may join.
@@ -302,20 +310,20 @@ impl Node {
     }
 
     /// Starts another node that joins this one's cluster.
-    pub(crate) async fn admit(&self, name: &str, token: &Token, life: Duration) -> Node {
+    pub(crate) async fn admit(&self, name: &str, token: &Token, cert_lifetime: Duration) -> Node {
         let (dir, port) = (TempDir::new().unwrap(), port().await);
         let files = IdentityFiles::in_data_dir(dir.path());
         let me = applicant(name, &port.1, &files);
         let admitted = match enrol::join(token, &self.rpc, &me).await.unwrap() {
             JoinOutcome::Admitted(admitted) => *admitted,
-            other => panic!("{}", told(&other)),
+            other => panic!("{}", response_text(&other)),
         };
         let Admitted { cluster_id, node_id, material, .. } = admitted;
         assert_eq!(cluster_id, CLUSTER);
         files.store(&material).unwrap();
         files.remove_joining_key().unwrap();
         let name = name.to_owned();
-        Node::start(NodeOptions { dir, name, node_id, former: false, material, life, port }).await
+        Node::start(NodeOptions { dir, name, node_id, is_founder: false, material, cert_lifetime, port }).await
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -349,8 +357,8 @@ pub(crate) fn applicant(name: &str, rpc: &str, files: &IdentityFiles) -> Applica
     }
 }
 
-pub(crate) fn told(answer: &JoinOutcome) -> String {
-    match answer {
+pub(crate) fn response_text(response: &JoinOutcome) -> String {
+    match response {
         JoinOutcome::Admitted(admitted) => format!("admitted as {}", admitted.node_id),
         JoinOutcome::AgentAdmitted { .. } => "admitted as an agent".to_owned(),
         JoinOutcome::NotMember { promised } => format!("not a member, promised: {promised}"),
@@ -360,7 +368,7 @@ pub(crate) fn told(answer: &JoinOutcome) -> String {
 }
 
 /// Returns whether a proposal of this node is committed.
-pub(crate) async fn writes(node: &Node, value: &[u8]) -> bool {
+pub(crate) async fn can_write(node: &Node, value: &[u8]) -> bool {
     use konsul_state::KvWrite;
     let write = KvWrite::Set { key: b"k", value, flags: 0 };
     node.consensus.propose(&write).await.is_ok()

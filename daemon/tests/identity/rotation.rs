@@ -1,10 +1,10 @@
 //! Replaces the CA of a running cluster.
 
-use crate::node::{Node, wait_for, writes};
+use crate::node::{Node, can_write, wait_for};
 use konsuld::cluster::ca::Stage;
 use std::time::Duration;
 
-const LIFE: Duration = Duration::from_secs(3600);
+const CERT_LIFETIME: Duration = Duration::from_secs(3600);
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn stages(node: &Node) -> Vec<(u64, Stage)> {
@@ -13,10 +13,10 @@ fn stages(node: &Node) -> Vec<(u64, Stage)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_authority_is_replaced_twice_under_writes_and_an_old_token_still_finds_the_cluster() {
-    let n1 = Node::found("n1", LIFE).await;
+async fn the_ca_is_replaced_twice_under_writes_and_an_old_token_still_finds_the_cluster() {
+    let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let token = n1.token(2, HOUR).await;
-    let n2 = n1.admit("n2", &token, LIFE).await;
+    let n2 = n1.admit("n2", &token, CERT_LIFETIME).await;
     wait_for("n2 votes", || n1.voters() == 2).await;
     let (old_pin, term) = (n1.authority.pin().unwrap().unwrap(), n1.consensus.status().term);
     for number in [2, 3] {
@@ -26,7 +26,7 @@ async fn the_authority_is_replaced_twice_under_writes_and_an_old_token_still_fin
         let mut writing = 0u32;
         while stages(&n1) != [(number, Stage::Active)] {
             for node in [&n1, &n2] {
-                assert!(writes(node, &writing.to_be_bytes()).await);
+                assert!(can_write(node, &writing.to_be_bytes()).await);
                 writing += 1;
             }
             assert!(writing < 100_000, "{:?} waits for {:?}", stages(&n1), n1.authority.waiting().await);
@@ -37,9 +37,9 @@ async fn the_authority_is_replaced_twice_under_writes_and_an_old_token_still_fin
     assert_ne!(n1.authority.pin().unwrap().unwrap(), old_pin);
     assert_eq!(n1.consensus.status().term, term, "there was no election");
     // The token contains the pin of the first CA.
-    let n3 = n1.admit("n3", &token, LIFE).await;
+    let n3 = n1.admit("n3", &token, CERT_LIFETIME).await;
     wait_for("n3 votes", || n1.voters() == 3).await;
-    assert!(writes(&n3, b"after").await);
+    assert!(can_write(&n3, b"after").await);
     for node in [n3, n2, n1] {
         node.end().await;
     }
@@ -47,10 +47,10 @@ async fn the_authority_is_replaced_twice_under_writes_and_an_old_token_still_fin
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotation_waits_for_an_absent_member_and_names_it() {
-    let n1 = Node::found("n1", LIFE).await;
+    let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let token = n1.token(2, HOUR).await;
-    let n2 = n1.admit("n2", &token, LIFE).await;
-    let n3 = n1.admit("n3", &token, LIFE).await;
+    let n2 = n1.admit("n2", &token, CERT_LIFETIME).await;
+    let n3 = n1.admit("n3", &token, CERT_LIFETIME).await;
     wait_for("all vote", || n1.voters() == 3).await;
     n3.end().await;
     n1.authority.rotate().await.unwrap();

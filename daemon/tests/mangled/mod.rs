@@ -68,7 +68,7 @@ fn varint(mut number: u64) -> Vec<u8> {
 }
 
 /// Calls `decode` with mangled variants of the valid `samples`, and with arbitrary bytes.
-pub(crate) fn survive(samples: &[Vec<u8>], mut decode: impl FnMut(&[u8])) {
+pub(crate) fn fuzz(samples: &[Vec<u8>], mut decode: impl FnMut(&[u8])) {
     assert!(!samples.is_empty());
     samples.iter().for_each(|sample| decode(sample));
     let mut config = Config { cases: CASES, failure_persistence: None, ..Config::default() };
@@ -92,12 +92,12 @@ pub(crate) fn survive(samples: &[Vec<u8>], mut decode: impl FnMut(&[u8])) {
 }
 
 #[test]
-fn a_decoder_that_believes_a_length_is_found() {
+fn a_decoder_that_trusts_a_length_prefix_is_detected() {
     let believes = |bytes: &[u8]| {
         if let [length, rest @ ..] = bytes {
             let _: &[u8] = &rest[..usize::from(*length)];
         }
     };
-    let caught = std::panic::catch_unwind(|| survive(&[vec![3, 1, 2, 3]], believes));
+    let caught = std::panic::catch_unwind(|| fuzz(&[vec![3, 1, 2, 3]], believes));
     assert!(caught.is_err(), "the net has a hole");
 }

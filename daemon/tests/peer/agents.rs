@@ -1,8 +1,8 @@
 //! Agents. They have a key of their own, and no certificate of the cluster.
 
+use crate::cluster_ca::{material, new_ca, transport};
 use crate::fake::{CLUSTER, Server};
-use crate::own::{authority, material, transport};
-use crate::refused::SOON;
+use crate::refused::CLOSE_TIMEOUT;
 use konsuld::peer::{Limits, Transport};
 use konsuld::tls::{AgentProtocol, AgentTls, Tls, TlsVersion};
 use rcgen::{KeyPair, PublicKeyData as _};
@@ -23,10 +23,11 @@ async fn connect(server: &Server, host: &AgentTls, pin: [u8; 32]) -> io::Result<
 }
 
 #[tokio::test]
-async fn a_host_without_a_server_is_known_by_its_key_and_keeps_no_place_of_a_member() {
-    let ca = authority();
+async fn an_agent_is_identified_by_its_key_and_uses_no_connection_slot_of_members() {
+    let ca = new_ca();
     let one = Limits { connections_max: 1 };
-    let mut server = Server::limited("127.0.0.1:0", transport(&material(&ca, 1, "alpha")), Some(CLUSTER), one).await;
+    let mut server =
+        Server::with_limits("127.0.0.1:0", transport(&material(&ca, 1, "alpha")), Some(CLUSTER), one).await;
     let key = KeyPair::generate().unwrap();
     let host = AgentTls::new(&key.serialize_pem(), "web7").unwrap();
     let mut first = connect(&server, &host, ca.pin()).await.unwrap();
@@ -35,7 +36,7 @@ async fn a_host_without_a_server_is_known_by_its_key_and_keeps_no_place_of_a_mem
     assert_eq!((accepted.name.as_str(), accepted.spki), ("web7", spki));
     assert_eq!(accepted.address, first.get_ref().0.local_addr().unwrap());
     let again = async { while connect(&server, &host, ca.pin()).await.is_err() {} };
-    timeout(SOON, again).await.expect("the first connection still keeps the only place");
+    timeout(CLOSE_TIMEOUT, again).await.expect("the first connection still keeps the only place");
     first.write_all(b"ask").await.unwrap();
     let mut heard = [0; 3];
     accepted.stream.read_exact(&mut heard).await.unwrap();
@@ -45,9 +46,9 @@ async fn a_host_without_a_server_is_known_by_its_key_and_keeps_no_place_of_a_mem
 #[tokio::test]
 async fn members_connect_while_many_hosts_wait_for_their_handshakes() {
     const PER_ADDRESS_MAX: usize = 128;
-    let ca = authority();
+    let ca = new_ca();
     let one = Limits { connections_max: 1 };
-    let server = Server::limited("127.0.0.1:0", transport(&material(&ca, 1, "alpha")), Some(CLUSTER), one).await;
+    let server = Server::with_limits("127.0.0.1:0", transport(&material(&ca, 1, "alpha")), Some(CLUSTER), one).await;
     // Nothing drives this runtime yet, as if it were overloaded.
     let busy = Builder::new_current_thread().build().unwrap();
     *server.handler.agent_runtime.lock().unwrap() = busy.handle().clone();
@@ -58,7 +59,11 @@ async fn members_connect_while_many_hosts_wait_for_their_handshakes() {
         hosts.spawn(async move {
             host.connect(address.ip(), TcpStream::connect(address).await?, pin, AgentProtocol::Http1).await
         });
-        timeout(SOON, server.handler.agent_handshakes.acquire()).await.expect("a host was refused").unwrap().forget();
+        timeout(CLOSE_TIMEOUT, server.handler.agent_handshakes.acquire())
+            .await
+            .expect("a host was refused")
+            .unwrap()
+            .forget();
     }
     assert!(connect(&server, &host, ca.pin()).await.is_err(), "one address has no more places");
 
@@ -77,8 +82,8 @@ async fn members_connect_while_many_hosts_wait_for_their_handshakes() {
 }
 
 #[tokio::test]
-async fn a_host_without_a_server_trusts_only_the_cluster_of_its_pin() {
-    let (ca, other) = (authority(), authority());
+async fn an_agent_trusts_only_its_pinned_ca() {
+    let (ca, other) = (new_ca(), new_ca());
     let host = AgentTls::new(&KeyPair::generate().unwrap().serialize_pem(), "web7").unwrap();
     let newcomer = Transport::Tls(Tls::without_certificate(TlsVersion::V1_3).unwrap());
     for transport in [transport(&material(&other, 1, "alpha")), newcomer] {

@@ -5,19 +5,19 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsa
 use std::path::PathBuf;
 use tempfile::TempDir;
 
-pub(crate) struct Authority {
+pub(crate) struct TestCa {
     pub(crate) dir: TempDir,
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
-impl Authority {
-    pub(crate) fn new() -> Authority {
+impl TestCa {
+    pub(crate) fn new() -> TestCa {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        let authority = Authority { dir: TempDir::new().unwrap(), issuer };
-        std::fs::write(authority.path("ca.pem"), authority.issuer.pem()).unwrap();
-        authority
+        let ca = TestCa { dir: TempDir::new().unwrap(), issuer };
+        std::fs::write(ca.path("ca.pem"), ca.issuer.pem()).unwrap();
+        ca
     }
 
     pub(crate) fn path(&self, file: &str) -> PathBuf {
@@ -42,7 +42,7 @@ impl Authority {
     }
 
     pub(crate) fn config(&self, name: &str) -> TlsConfig {
-        self.issue(name, &Authority::params(&[&format!("konsul://node/{name}")]))
+        self.issue(name, &TestCa::params(&[&format!("konsul://node/{name}")]))
     }
 
     pub(crate) fn tls(&self, name: &str) -> Tls {

@@ -1,8 +1,8 @@
 //! Clients that have no certificate yet, and members that pretend to have none.
 
-use crate::fake::{Server, answer, connect_as};
-use crate::own::{authority, material, member, tls, transport};
-use crate::refused::{SOON, hello, welcome_at_most};
+use crate::cluster_ca::{material, member, new_ca, tls, transport};
+use crate::fake::{Server, connect_as, echo_response};
+use crate::refused::{CLOSE_TIMEOUT, assert_only_welcome, hello};
 use bytes::Bytes;
 use konsuld::peer::{EnrolError, Transport, enrol};
 use konsuld::tls::{JoinTrust, MemberId, Tls, TlsVersion, connect_to_join};
@@ -11,11 +11,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-const LONG: Duration = Duration::from_secs(30);
+const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
-async fn a_newcomer_that_pinned_the_authority_is_answered_over_the_same_exporter() {
-    let ca = authority();
+async fn a_newcomer_that_pinned_the_ca_is_answered_over_the_same_exporter() {
+    let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let trust = JoinTrust::Pinned(ca.pin());
     let mut seen = Vec::new();
@@ -25,8 +25,8 @@ async fn a_newcomer_that_pinned_the_authority_is_answered_over_the_same_exporter
             exporter = Some(*bytes);
             b"let me in".to_vec()
         };
-        let enrolled = enrol(&server.info.rpc, &trust, request, LONG).await.unwrap();
-        assert_eq!(enrolled.payload, answer("127.0.0.1", b"let me in"));
+        let enrolled = enrol(&server.info.rpc, &trust, request, LONG_TIMEOUT).await.unwrap();
+        assert_eq!(enrolled.payload, echo_response("127.0.0.1", b"let me in"));
         assert_eq!(Some(enrolled.exporter), exporter);
         let shown = enrolled.server.unwrap();
         let alpha = MemberId { cluster_id: [7; 16], node_id: 1 };
@@ -40,9 +40,9 @@ async fn a_newcomer_that_pinned_the_authority_is_answered_over_the_same_exporter
 }
 
 #[tokio::test]
-async fn a_server_of_another_authority_than_the_pinned_one_receives_nothing() {
-    let (ca, other) = (authority(), authority());
-    let asked = |_: &[u8; 32]| -> Vec<u8> { panic!("nothing is sent to a server that proves nothing") };
+async fn a_server_of_another_ca_than_the_pinned_one_receives_nothing() {
+    let (ca, other) = (new_ca(), new_ca());
+    let requested = |_: &[u8; 32]| -> Vec<u8> { panic!("nothing is sent to a server that proves nothing") };
     // Four cases: a wrong pin; a man in the middle with another CA; a server that presents the right CA beside its own
     // certificate; and a node that is in no cluster.
     let mut beside = material(&other, 1, "alpha");
@@ -50,16 +50,16 @@ async fn a_server_of_another_authority_than_the_pinned_one_receives_nothing() {
     let newcomer = Transport::Tls(Tls::without_certificate(TlsVersion::V1_3).unwrap());
     for transport in [transport(&material(&other, 1, "alpha")), transport(&beside), newcomer] {
         let server = Server::start(transport).await;
-        let error = enrol(&server.info.rpc, &JoinTrust::Pinned(ca.pin()), asked, LONG).await.unwrap_err();
+        let error = enrol(&server.info.rpc, &JoinTrust::Pinned(ca.pin()), requested, LONG_TIMEOUT).await.unwrap_err();
         assert!(matches!(error, EnrolError::Tls { .. }), "{error:?}");
         assert!(server.handler.enrolments.lock().unwrap().is_empty());
     }
 }
 
 #[tokio::test]
-async fn a_pin_on_the_old_authority_finds_its_way_over_the_bridge() {
+async fn a_pin_of_the_old_ca_is_verified_through_the_bridge_certificate() {
     use konsuld::cluster::ca::{CaRecord, SealingKey, Stage};
-    let (old, new) = (authority(), authority());
+    let (old, new) = (new_ca(), new_ca());
     let key = SealingKey::create().unwrap();
     let first = CaRecord::founded(old.seal([7; 16], (1, Stage::Active), &key, None).unwrap());
     let next = new.seal([7; 16], (2, Stage::Next), &key, Some(&old)).unwrap();
@@ -68,37 +68,37 @@ async fn a_pin_on_the_old_authority_finds_its_way_over_the_bridge() {
     alpha.cross_signed = rotated.bridges();
     let server = Server::start(transport(&alpha)).await;
     for pin in [old.pin(), new.pin()] {
-        enrol(&server.info.rpc, &JoinTrust::Pinned(pin), |_| b"hi".to_vec(), LONG).await.unwrap();
+        enrol(&server.info.rpc, &JoinTrust::Pinned(pin), |_| b"hi".to_vec(), LONG_TIMEOUT).await.unwrap();
     }
     // Members do not use the bridge, because they trust only the CAs in the cluster's record.
     let pool = connect_as(transport(&material(&old, 2, "beta")), member(2, "beta"));
-    assert!(pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG).await.is_err());
+    assert!(pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT).await.is_err());
 }
 
 #[tokio::test]
 async fn two_nodes_without_a_cluster_talk_about_joining_and_about_nothing_else() {
     let newcomer = Tls::without_certificate(TlsVersion::V1_3).unwrap();
-    let server = Server::at("127.0.0.1:0", Transport::Tls(newcomer.clone()), None).await;
+    let server = Server::start_at("127.0.0.1:0", Transport::Tls(newcomer.clone()), None).await;
     let enrolled =
-        enrol(&server.info.rpc, &JoinTrust::BootstrapSecret, |_| b"who forms?".to_vec(), LONG).await.unwrap();
-    assert_eq!((enrolled.payload, enrolled.server), (answer("127.0.0.1", b"who forms?"), None));
-    let ca = authority();
+        enrol(&server.info.rpc, &JoinTrust::BootstrapSecret, |_| b"who forms?".to_vec(), LONG_TIMEOUT).await.unwrap();
+    assert_eq!((enrolled.payload, enrolled.server), (echo_response("127.0.0.1", b"who forms?"), None));
+    let ca = new_ca();
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));
-    assert!(pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG).await.is_err());
+    assert!(pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT).await.is_err());
     assert_eq!(newcomer.name(), None);
     newcomer.replace(&material(&ca, 1, "alpha")).unwrap();
     assert_eq!(newcomer.name().as_deref(), Some("alpha"), "it joined, on the port that was open all the time");
-    enrol(&server.info.rpc, &JoinTrust::Pinned(ca.pin()), |_| b"hi".to_vec(), LONG).await.unwrap();
+    enrol(&server.info.rpc, &JoinTrust::Pinned(ca.pin()), |_| b"hi".to_vec(), LONG_TIMEOUT).await.unwrap();
 }
 
 /// Opens a connection without a client certificate.
-async fn stranger(server: &Server) -> TlsStream<TcpStream> {
+async fn connect_anonymously(server: &Server) -> TlsStream<TcpStream> {
     let stream = TcpStream::connect(server.address).await.unwrap();
     connect_to_join(server.address.ip(), stream, &JoinTrust::BootstrapSecret).await.unwrap().stream
 }
 
 /// Sends bytes, and returns everything that the server sends before it closes the connection.
-async fn heard(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin, bytes: &[u8]) -> Vec<u8> {
+async fn exchange(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin, bytes: &[u8]) -> Vec<u8> {
     let mut heard = Vec::new();
     let talk = async {
         stream.write_all(bytes).await?;
@@ -106,13 +106,13 @@ async fn heard(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin, bytes: &[u
         stream.read_to_end(&mut heard).await
     };
     // The way in which the connection ends does not matter, only the bytes received before.
-    drop(tokio::time::timeout(SOON, talk).await.expect("the server hangs up"));
+    drop(tokio::time::timeout(CLOSE_TIMEOUT, talk).await.expect("the server hangs up"));
     heard
 }
 
 #[tokio::test]
 async fn a_newcomer_that_uses_the_protocol_of_members_is_refused() {
-    let ca = authority();
+    let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let frames: [&[u8]; 5] = [
         &hello(),
@@ -123,47 +123,50 @@ async fn a_newcomer_that_uses_the_protocol_of_members_is_refused() {
         &[0, 0, 1, 0, 0x16, 1],
     ];
     for frame in frames {
-        assert_eq!(heard(stranger(&server).await, frame).await, b"", "{frame:02x?}");
+        assert_eq!(exchange(connect_anonymously(&server).await, frame).await, b"", "{frame:02x?}");
     }
     // Only one request per connection is allowed.
-    let twice =
-        heard(stranger(&server).await, &[4, 0, 0, 0, 0x16, 1, b'h', b'i', 4, 0, 0, 0, 0x16, 2, b'h', b'o']).await;
-    assert_eq!(&twice[4..], [&[0x80, 1], &answer("127.0.0.1", b"hi")[..]].concat());
+    let twice = exchange(
+        connect_anonymously(&server).await,
+        &[4, 0, 0, 0, 0x16, 1, b'h', b'i', 4, 0, 0, 0, 0x16, 2, b'h', b'o'],
+    )
+    .await;
+    assert_eq!(&twice[4..], [&[0x80, 1], &echo_response("127.0.0.1", b"hi")[..]].concat());
     assert_eq!(server.handler.enrolments.lock().unwrap().len(), 1);
-    assert_eq!(server.handler.asked.load(std::sync::atomic::Ordering::SeqCst), 0, "no handshake of members");
+    assert_eq!(server.handler.handshakes.load(std::sync::atomic::Ordering::SeqCst), 0, "no handshake of members");
 }
 
 #[tokio::test]
 async fn a_member_that_uses_the_protocol_of_newcomers_is_refused() {
-    let ca = authority();
+    let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let beta = tls(&material(&ca, 2, "beta"));
     let connected = || async {
         let stream = TcpStream::connect(server.address).await.unwrap();
         beta.connect(server.address.ip(), stream).await.unwrap().0
     };
-    let question = [4, 0, 0, 0, 0x16, 1, b'h', b'i'];
-    let first = heard(connected().await, &question).await;
+    let request = [4, 0, 0, 0, 0x16, 1, b'h', b'i'];
+    let first = exchange(connected().await, &request).await;
     assert_eq!((first[4], first[6]), (0x03, 7), "Refused, malformed: {first:02x?}");
-    welcome_at_most(&heard(connected().await, &[hello().as_slice(), &question].concat()).await);
+    assert_only_welcome(&exchange(connected().await, &[hello().as_slice(), &request].concat()).await);
     assert!(server.handler.enrolments.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
 async fn an_address_with_too_many_failures_is_dropped_before_any_computation_but_its_members_are_not() {
-    let ca = authority();
+    let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
-    server.handler.shunned.lock().unwrap().push("127.0.0.1".parse().unwrap());
-    let asked = |_: &[u8; 32]| -> Vec<u8> { panic!("TLS never stood") };
-    let error = enrol(&server.info.rpc, &JoinTrust::Pinned(ca.pin()), asked, LONG).await.unwrap_err();
+    server.handler.blocked_addresses.lock().unwrap().push("127.0.0.1".parse().unwrap());
+    let requested = |_: &[u8; 32]| -> Vec<u8> { panic!("TLS never stood") };
+    let error = enrol(&server.info.rpc, &JoinTrust::Pinned(ca.pin()), requested, LONG_TIMEOUT).await.unwrap_err();
     assert!(matches!(error, EnrolError::Tls { .. }), "{error:?}");
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));
-    pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG).await.unwrap();
+    pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
 async fn silent_connections_do_not_keep_members_out() {
-    let ca = authority();
+    let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let mut silent = Vec::new();
     for _ in 0..64 {
@@ -173,5 +176,5 @@ async fn silent_connections_do_not_keep_members_out() {
     }
     assert_eq!(silent.iter().flatten().count(), 16);
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));
-    pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG).await.unwrap();
+    pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT).await.unwrap();
 }

@@ -1,6 +1,6 @@
 //! A server whose handler records requests and echoes them, and a client for it.
 
-use crate::certs::Authority;
+use crate::certs::TestCa;
 use bytes::Bytes;
 use konsuld::metrics::PeerMetrics;
 use konsuld::peer::{
@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) const CLUSTER: [u8; 16] = [7; 16];
 /// Number of calls that must run at the same time before a `barrier` request is answered.
-pub(crate) const TOGETHER: usize = 1_000;
+pub(crate) const BARRIER_CALLS: usize = 1_000;
 /// Term of an append that is answered only after `Handler::release`.
 pub(crate) const HELD_TERM: u64 = 99;
 
@@ -37,24 +37,24 @@ pub(crate) fn vote(term: u64) -> Vote {
 pub(crate) struct Handler {
     local: LocalIdentity,
     /// The node ids that the replicated state contains.
-    pub(crate) known: Mutex<HashMap<u64, NodeIdStatus>>,
+    pub(crate) known_nodes: Mutex<HashMap<u64, NodeIdStatus>>,
     /// The encryption of each call.
-    pub(crate) protected_by: Mutex<Vec<Encryption>>,
+    pub(crate) encryptions: Mutex<Vec<Encryption>>,
     /// Addresses from which no node may ask to join.
-    pub(crate) shunned: Mutex<Vec<IpAddr>>,
+    pub(crate) blocked_addresses: Mutex<Vec<IpAddr>>,
     /// The reasons for which clients were refused.
-    pub(crate) turned_away: Mutex<Vec<String>>,
+    pub(crate) refusals: Mutex<Vec<String>>,
     /// The TLS exporter and the request of every client without a certificate.
     pub(crate) enrolments: Mutex<Vec<([u8; 32], Bytes)>>,
     dir: TempDir,
     barrier: Barrier,
     pub(crate) release: Semaphore,
     /// Number of handshakes that have begun.
-    pub(crate) asked: AtomicUsize,
+    pub(crate) handshakes: AtomicUsize,
     pub(crate) appends: Mutex<Vec<AppendEntriesRequest>>,
     pub(crate) snapshots: Mutex<Vec<(SnapshotMeta, SnapshotFile)>>,
     /// Requests that arrived and are never answered.
-    pub(crate) held: Semaphore,
+    pub(crate) held_requests: Semaphore,
     agents: mpsc::UnboundedSender<AgentConnection>,
     pub(crate) agent_runtime: Mutex<Handle>,
     /// Handshakes of agents that were given to that runtime.
@@ -63,12 +63,12 @@ pub(crate) struct Handler {
 
 impl PeerHandler for Handler {
     fn local(&self) -> LocalIdentity {
-        self.asked.fetch_add(1, Ordering::SeqCst);
+        self.handshakes.fetch_add(1, Ordering::SeqCst);
         self.local.clone()
     }
 
     fn id_status(&self, node_id: u64) -> NodeIdStatus {
-        self.known.lock().unwrap().get(&node_id).cloned().unwrap_or(NodeIdStatus::Unknown)
+        self.known_nodes.lock().unwrap().get(&node_id).cloned().unwrap_or(NodeIdStatus::Unknown)
     }
 
     async fn append(
@@ -115,23 +115,23 @@ impl PeerHandler for Handler {
     }
 
     async fn forward(&self, from: PeerIdentity, request: Bytes) -> Bytes {
-        self.protected_by.lock().unwrap().push(from.encryption);
+        self.encryptions.lock().unwrap().push(from.encryption);
         if request.starts_with(b"barrier") {
             self.barrier.wait().await;
         }
         if request.starts_with(b"hold") {
-            self.held.add_permits(1);
+            self.held_requests.add_permits(1);
             std::future::pending::<()>().await;
         }
-        answer(&from.name, &request)
+        echo_response(&from.name, &request)
     }
 
     async fn join(&self, from: PeerIdentity, request: Bytes) -> Bytes {
-        answer(&from.name, &request)
+        echo_response(&from.name, &request)
     }
 
     fn may_enrol(&self, from: IpAddr) -> bool {
-        !self.shunned.lock().unwrap().contains(&from)
+        !self.blocked_addresses.lock().unwrap().contains(&from)
     }
 
     fn agent_runtime(&self) -> Handle {
@@ -144,18 +144,18 @@ impl PeerHandler for Handler {
     }
 
     fn on_rejected(&self, _from: SocketAddr, why: &str) {
-        self.turned_away.lock().unwrap().push(why.to_owned());
+        self.refusals.lock().unwrap().push(why.to_owned());
     }
 
     async fn enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> Bytes {
-        let answered = answer(&from.ip().to_string(), &request);
+        let answered = echo_response(&from.ip().to_string(), &request);
         self.enrolments.lock().unwrap().push((exporter, request));
         answered
     }
 }
 
 /// Returns the handler's response to a request.
-pub(crate) fn answer(from: &str, request: &[u8]) -> Bytes {
+pub(crate) fn echo_response(from: &str, request: &[u8]) -> Bytes {
     [from.as_bytes(), b": ", request].concat().into()
 }
 
@@ -172,14 +172,14 @@ pub(crate) struct Server {
 impl Server {
     /// Starts node 1, "alpha".
     pub(crate) async fn start(transport: Transport) -> Server {
-        Server::at("127.0.0.1:0", transport, Some(CLUSTER)).await
+        Server::start_at("127.0.0.1:0", transport, Some(CLUSTER)).await
     }
 
-    pub(crate) async fn at(address: &str, transport: Transport, cluster_id: Option<[u8; 16]>) -> Server {
-        Server::limited(address, transport, cluster_id, Limits::default()).await
+    pub(crate) async fn start_at(address: &str, transport: Transport, cluster_id: Option<[u8; 16]>) -> Server {
+        Server::with_limits(address, transport, cluster_id, Limits::default()).await
     }
 
-    pub(crate) async fn limited(
+    pub(crate) async fn with_limits(
         address: &str,
         transport: Transport,
         cluster_id: Option<[u8; 16]>,
@@ -190,18 +190,18 @@ impl Server {
         let (accepted, agents) = mpsc::unbounded_channel();
         let handler = Arc::new(Handler {
             local: LocalIdentity { cluster_id, node_id: 1, name: "alpha".to_owned(), epoch: 3 },
-            known: Mutex::default(),
-            protected_by: Mutex::default(),
-            shunned: Mutex::default(),
-            turned_away: Mutex::default(),
+            known_nodes: Mutex::default(),
+            encryptions: Mutex::default(),
+            blocked_addresses: Mutex::default(),
+            refusals: Mutex::default(),
             enrolments: Mutex::default(),
             dir: TempDir::new().unwrap(),
-            barrier: Barrier::new(TOGETHER),
+            barrier: Barrier::new(BARRIER_CALLS),
             release: Semaphore::new(0),
-            asked: AtomicUsize::new(0),
+            handshakes: AtomicUsize::new(0),
             appends: Mutex::default(),
             snapshots: Mutex::default(),
-            held: Semaphore::new(0),
+            held_requests: Semaphore::new(0),
             agents: accepted,
             agent_runtime: Mutex::new(Handle::current()),
             agent_handshakes: Semaphore::new(0),
@@ -220,16 +220,16 @@ impl Server {
     }
 }
 
-pub(crate) fn beta() -> LocalIdentity {
+pub(crate) fn client_identity() -> LocalIdentity {
     LocalIdentity { cluster_id: Some(CLUSTER), node_id: 2, name: "beta".to_owned(), epoch: 3 }
 }
 
 /// Starts a server and a client that trust each other.
-pub(crate) async fn pair() -> (Authority, Server, Pool) {
-    let authority = Authority::new();
-    let server = Server::start(Transport::Tls(authority.tls("alpha"))).await;
-    let pool = connect_as(Transport::Tls(authority.tls("beta")), beta());
-    (authority, server, pool)
+pub(crate) async fn pair() -> (TestCa, Server, Pool) {
+    let ca = TestCa::new();
+    let server = Server::start(Transport::Tls(ca.tls("alpha"))).await;
+    let pool = connect_as(Transport::Tls(ca.tls("beta")), client_identity());
+    (ca, server, pool)
 }
 
 pub(crate) fn connect_as(transport: Transport, local: LocalIdentity) -> Pool {

@@ -1,7 +1,7 @@
 //! Unusable certificate files: the error names the file and a remedy.
 
-use crate::certs::Authority;
-use crate::fake::{Server, beta, connect_as};
+use crate::certs::TestCa;
+use crate::fake::{Server, client_identity, connect_as};
 use bytes::Bytes;
 use konsuld::peer::Transport;
 use konsuld::tls::{Tls, TlsConfig, TlsError};
@@ -9,47 +9,47 @@ use std::time::Duration;
 
 #[test]
 fn each_unusable_file_is_named_with_its_own_error() {
-    let authority = Authority::new();
-    let good = authority.config("alpha");
+    let ca = TestCa::new();
+    let good = ca.config("alpha");
     let refused = |config: TlsConfig| Tls::open(config).unwrap_err();
 
-    let error = refused(TlsConfig { cert_file: authority.path("absent.pem"), ..good.clone() });
+    let error = refused(TlsConfig { cert_file: ca.path("absent.pem"), ..good.clone() });
     assert!(matches!(error, TlsError::Read { .. }) && error.to_string().contains("absent.pem"), "{error}");
 
-    std::fs::write(authority.path("text.pem"), "no certificate").unwrap();
-    let error = refused(TlsConfig { ca_file: authority.path("text.pem"), ..good.clone() });
+    std::fs::write(ca.path("text.pem"), "no certificate").unwrap();
+    let error = refused(TlsConfig { ca_file: ca.path("text.pem"), ..good.clone() });
     assert!(matches!(error, TlsError::Empty { .. }) && error.to_string().contains("text.pem"), "{error}");
-    let error = refused(TlsConfig { key_file: authority.path("text.pem"), ..good.clone() });
+    let error = refused(TlsConfig { key_file: ca.path("text.pem"), ..good.clone() });
     assert!(matches!(error, TlsError::Empty { block: "PRIVATE KEY", .. }), "{error}");
 
-    std::fs::write(authority.path("cut.pem"), "-----BEGIN CERTIFICATE-----\nAAAA").unwrap();
-    let error = refused(TlsConfig { cert_file: authority.path("cut.pem"), ..good.clone() });
+    std::fs::write(ca.path("cut.pem"), "-----BEGIN CERTIFICATE-----\nAAAA").unwrap();
+    let error = refused(TlsConfig { cert_file: ca.path("cut.pem"), ..good.clone() });
     assert!(matches!(error, TlsError::NotPem { .. }), "{error}");
 
     let encrypted = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
-    std::fs::write(authority.path("encrypted.key"), encrypted).unwrap();
-    let error = refused(TlsConfig { key_file: authority.path("encrypted.key"), ..good.clone() });
+    std::fs::write(ca.path("encrypted.key"), encrypted).unwrap();
+    let error = refused(TlsConfig { key_file: ca.path("encrypted.key"), ..good.clone() });
     assert!(matches!(error, TlsError::Encrypted { .. }) && error.to_string().contains("encrypted.key"), "{error}");
 
-    let error = refused(TlsConfig { key_file: authority.config("beta").key_file, ..good.clone() });
+    let error = refused(TlsConfig { key_file: ca.config("beta").key_file, ..good.clone() });
     assert!(matches!(error, TlsError::KeyMismatch { .. }) && error.to_string().contains("beta.key"), "{error}");
 
-    let mut params = Authority::params(&["konsul://node/old"]);
+    let mut params = TestCa::params(&["konsul://node/old"]);
     params.not_before = rcgen::date_time_ymd(2019, 1, 1);
     params.not_after = rcgen::date_time_ymd(2020, 1, 1);
-    let error = refused(authority.issue("old", &params));
+    let error = refused(ca.issue("old", &params));
     assert!(matches!(error, TlsError::Expired { .. }) && error.to_string().contains("2020"), "{error}");
 
     for uris in [&[][..], &["konsul://node/"], &["https://node/a"], &["konsul://node/a", "konsul://node/b"]] {
-        let error = refused(authority.issue("unnamed", &Authority::params(uris)));
+        let error = refused(ca.issue("unnamed", &TestCa::params(uris)));
         assert!(matches!(error, TlsError::NoName { .. }), "{uris:?}: {error}");
     }
 }
 
 #[test]
 fn files_are_read_as_editors_of_windows_save_them() {
-    let authority = Authority::new();
-    let good = authority.config("alpha");
+    let ca = TestCa::new();
+    let good = ca.config("alpha");
     for utf16 in [false, true] {
         let saved = |path: &std::path::Path| {
             let text = format!("\u{feff}{}\r\n", std::fs::read_to_string(path).unwrap().replace('\n', "\r\n"));
@@ -65,13 +65,13 @@ fn files_are_read_as_editors_of_windows_save_them() {
 }
 
 #[test]
-fn no_certificate_of_joined_files_is_lost() {
-    let (authority, other) = (Authority::new(), Authority::new());
-    let good = authority.config("alpha");
+fn no_certificate_of_concatenated_files_is_lost() {
+    let (ca, other) = (TestCa::new(), TestCa::new());
+    let good = ca.config("alpha");
     let [first, second] = [other.config("alpha").ca_file, good.ca_file.clone()].map(std::fs::read_to_string);
     let (first, second) = (first.unwrap(), second.unwrap());
     for joint in ["", "\n\u{feff}"] {
-        let ca_file = authority.path("joined.pem");
+        let ca_file = ca.path("joined.pem");
         std::fs::write(&ca_file, format!("{}{joint}{second}", first.trim_end())).unwrap();
         let tls = Tls::open(TlsConfig { ca_file, ..good.clone() }).unwrap();
         assert_eq!(tls.material().unwrap().roots.len(), 2, "{joint:?}");
@@ -80,13 +80,13 @@ fn no_certificate_of_joined_files_is_lost() {
 
 #[test]
 fn check_config_reads_the_certificate_files() {
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let (good, other) = (authority.config("alpha"), authority.config("beta"));
     let credential = std::path::PathBuf::from("/run/credentials/absent.service/key");
     let indented = authority.path("indented.pem");
     let [own, ca] = [&good.cert_file, &good.ca_file].map(|path| std::fs::read_to_string(path).unwrap());
     std::fs::write(&indented, format!("{own}  {}", ca.replace('\n', "\n  "))).unwrap();
-    let stranger = Authority::new();
+    let stranger = TestCa::new();
     let foreign = stranger.config("alpha");
     let table = [
         (&good.cert_file, &good.key_file, 0, ""),
@@ -116,28 +116,28 @@ fn check_config_reads_the_certificate_files() {
 
 #[tokio::test]
 async fn renewed_files_are_used_after_a_reload_and_bad_ones_are_not() {
-    let authority = Authority::new();
-    let tls = authority.tls("alpha");
+    let ca = TestCa::new();
+    let tls = ca.tls("alpha");
     let server = Server::start(Transport::Tls(tls.clone())).await;
-    let cert_file = authority.path("alpha.pem");
+    let cert_file = ca.path("alpha.pem");
     std::fs::write(&cert_file, "damaged").unwrap();
     let reload = || tls.stage(tls.files().unwrap()).map(|fresh| tls.activate(fresh));
     assert!(matches!(reload(), Err(TlsError::Empty { .. })));
     let call = |name: &'static str, id| {
         let pool = connect_as(
-            Transport::Tls(authority.tls(name)),
-            konsuld::peer::LocalIdentity { node_id: id, name: name.to_owned(), ..beta() },
+            Transport::Tls(ca.tls(name)),
+            konsuld::peer::LocalIdentity { node_id: id, name: name.to_owned(), ..client_identity() },
         );
         let info = server.info.clone();
         async move { pool.call(1, &info, Bytes::from_static(b"hi"), Duration::from_secs(30)).await }
     };
     call("beta", 2).await.unwrap();
     // These files belong to another node, so peers would reject this one.
-    authority.issue("alpha", &Authority::params(&["konsul://node/omega"]));
+    ca.issue("alpha", &TestCa::params(&["konsul://node/omega"]));
     let error = reload().unwrap_err();
     assert!(matches!(error, TlsError::OtherNode { .. }) && error.to_string().contains("omega"), "{error}");
     assert_eq!(tls.name().as_deref(), Some("alpha"));
-    authority.issue("alpha", &Authority::params(&["konsul://node/alpha"]));
+    ca.issue("alpha", &TestCa::params(&["konsul://node/alpha"]));
     let before = tls.own_cert();
     assert!(reload().unwrap() && !reload().unwrap(), "new once");
     assert_ne!(tls.own_cert(), before);

@@ -1,18 +1,18 @@
 //! Encrypted and unencrypted connections, and the transition between them.
 
+use crate::cluster_ca::{material, member, new_ca, tls};
 use crate::fake::{Server, connect_as};
-use crate::own::{authority, material, member, tls};
 use crate::refused::refusal;
 use bytes::Bytes;
 use konsuld::peer::{ConnectError, Encryption, Transport};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-const LONG: Duration = Duration::from_secs(30);
+const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn a_permissive_node_serves_both_and_prefers_encryption() {
-    let ca = authority();
+    let ca = new_ca();
     let (alpha, beta) = (tls(&material(&ca, 1, "alpha")), tls(&material(&ca, 2, "beta")));
     let off = || Transport::Plain;
     let permissive = [Transport::Permissive(alpha.clone()), Transport::Permissive(beta.clone())];
@@ -31,22 +31,24 @@ async fn a_permissive_node_serves_both_and_prefers_encryption() {
         let pair = format!("{server:.0?} and {client:.0?}");
         let server = Server::start(server).await;
         let pool = connect_as(client, member(2, "beta"));
-        pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG).await.unwrap_or_else(|e| panic!("{pair}: {e:?}"));
-        assert_eq!(server.handler.protected_by.lock().unwrap().last(), Some(&expected), "{pair}");
+        pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT)
+            .await
+            .unwrap_or_else(|e| panic!("{pair}: {e:?}"));
+        assert_eq!(server.handler.encryptions.lock().unwrap().last(), Some(&expected), "{pair}");
         assert_eq!(pool.encryption(1), Some(expected), "{pair}");
     }
 }
 
 #[tokio::test]
 async fn a_node_that_requires_encryption_takes_nothing_else_from_a_permissive_one() {
-    let (ca, other) = (authority(), authority());
+    let (ca, other) = (new_ca(), new_ca());
     let server = Server::start(Transport::Tls(tls(&material(&ca, 1, "alpha")))).await;
     // A rejected certificate must not lead to an unencrypted connection, because that would hide the problem.
     let stranger = Transport::Permissive(tls(&material(&other, 2, "beta")));
     let pool = connect_as(stranger, member(2, "beta"));
     let error = refusal(&pool, &server.info, 1).await;
     assert!(matches!(*error, ConnectError::Tls { .. }), "{error:?}");
-    assert_eq!(server.handler.asked.load(Ordering::SeqCst), 0);
+    assert_eq!(server.handler.handshakes.load(Ordering::SeqCst), 0);
     let pool = connect_as(Transport::Plain, member(2, "beta"));
     assert!(matches!(*refusal(&pool, &server.info, 1).await, ConnectError::Handshake { .. }));
 }

@@ -1,7 +1,7 @@
 //! Raft requests, sent through openraft's traits.
 
-use crate::certs::Authority;
-use crate::fake::{CLUSTER, HELD_TERM, Server, beta, connect_as, pair, vote};
+use crate::certs::TestCa;
+use crate::fake::{CLUSTER, HELD_TERM, Server, client_identity, connect_as, pair, vote};
 use bytes::Bytes;
 use konsuld::peer::{PeerClient, Pool, Transport};
 use konsuld::raft_types::{
@@ -40,7 +40,7 @@ async fn client(pool: &Pool, server: &Server) -> PeerClient {
 
 #[tokio::test]
 async fn every_request_of_raft_reaches_the_node_and_is_answered() {
-    let (_authority, server, pool) = pair().await;
+    let (_ca, server, pool) = pair().await;
     let mut client = client(&pool, &server).await;
 
     let nodes = BTreeMap::from([(1, server.info.clone())]);
@@ -50,11 +50,11 @@ async fn every_request_of_raft_reaches_the_node_and_is_answered() {
         Entry { log_id: log_id(6), payload: EntryPayload::Blank },
         Entry { log_id: log_id(7), payload: EntryPayload::Membership(members) },
     ];
-    let answer = client.append_entries(append(1, entries.clone()), option()).await.unwrap();
-    assert_eq!(answer, AppendEntriesResponse::Success);
+    let response = client.append_entries(append(1, entries.clone()), option()).await.unwrap();
+    assert_eq!(response, AppendEntriesResponse::Success);
     assert_eq!(server.handler.appends.lock().unwrap()[0].entries, entries);
-    let answer = client.append_entries(append(8, Vec::new()), option()).await.unwrap();
-    assert_eq!(answer, AppendEntriesResponse::HigherVote(vote(9)));
+    let response = client.append_entries(append(8, Vec::new()), option()).await.unwrap();
+    assert_eq!(response, AppendEntriesResponse::HigherVote(vote(9)));
 
     let request = VoteRequest { vote: vote(5), last_log_id: Some(log_id(7)), leadership_transfer: true };
     let granted = client.vote(request.clone(), option()).await.unwrap();
@@ -68,20 +68,20 @@ async fn every_request_of_raft_reaches_the_node_and_is_answered() {
 
 #[tokio::test]
 async fn appends_and_votes_have_a_connection_each_and_votes_of_all_clients_share_theirs() {
-    let (_authority, server, pool) = pair().await;
+    let (_ca, server, pool) = pair().await;
     let mut first = client(&pool, &server).await;
     first.append_entries(append(1, Vec::new()), option()).await.unwrap();
     first.append_entries(append(1, Vec::new()), option()).await.unwrap();
-    assert_eq!(server.handler.asked.load(Ordering::SeqCst), 1);
+    assert_eq!(server.handler.handshakes.load(Ordering::SeqCst), 1);
     first.vote(VoteRequest::new(vote(5), None), option()).await.unwrap();
     drop(first);
     client(&pool, &server).await.pre_vote(VoteRequest::new(vote(6), None), option()).await.unwrap();
-    assert_eq!(server.handler.asked.load(Ordering::SeqCst), 2);
+    assert_eq!(server.handler.handshakes.load(Ordering::SeqCst), 2);
 }
 
 #[tokio::test]
-async fn a_late_answer_is_never_taken_for_the_next_one() {
-    let (_authority, server, pool) = pair().await;
+async fn a_late_response_is_never_taken_for_the_next_one() {
+    let (_ca, server, pool) = pair().await;
     let mut client = client(&pool, &server).await;
     client.append_entries(append(1, Vec::new()), option()).await.unwrap();
     let soon = RPCOption::new(Duration::from_millis(100));
@@ -89,43 +89,43 @@ async fn a_late_answer_is_never_taken_for_the_next_one() {
     assert!(matches!(error, RPCError::Timeout(_)), "{error}");
     // The heartbeat was repeated four times.
     server.handler.release.add_permits(5);
-    let answer = client.append_entries(append(40, Vec::new()), option()).await.unwrap();
-    assert_eq!(answer, AppendEntriesResponse::HigherVote(vote(41)));
-    assert_eq!(server.handler.asked.load(Ordering::SeqCst), 1, "the connection is still the first");
+    let response = client.append_entries(append(40, Vec::new()), option()).await.unwrap();
+    assert_eq!(response, AppendEntriesResponse::HigherVote(vote(41)));
+    assert_eq!(server.handler.handshakes.load(Ordering::SeqCst), 1, "the connection is still the first");
 }
 
 #[tokio::test]
 async fn an_append_too_large_for_one_request_is_sent_in_part() {
-    let (_authority, server, pool) = pair().await;
+    let (_ca, server, pool) = pair().await;
     let mut client = client(&pool, &server).await;
     let entries = (5..9).map(|index| entry(index, 12 << 20)).collect();
-    let answer = client.append_entries(append(1, entries), option()).await.unwrap();
-    assert_eq!(answer, AppendEntriesResponse::PartialSuccess(Some(log_id(6))));
+    let response = client.append_entries(append(1, entries), option()).await.unwrap();
+    assert_eq!(response, AppendEntriesResponse::PartialSuccess(Some(log_id(6))));
 }
 
 #[tokio::test]
 async fn a_failure_at_the_peer_reaches_the_caller_as_a_text() {
-    let (_authority, server, pool) = pair().await;
+    let (_ca, server, pool) = pair().await;
     let error = client(&pool, &server).await.append_entries(append(0, Vec::new()), option()).await.unwrap_err();
     assert!(matches!(&error, RPCError::Unreachable(_)) && error.to_string().contains("no such term"), "{error}");
 }
 
 #[tokio::test]
 async fn a_restarted_node_is_reached_without_an_error_in_between() {
-    let (authority, server, pool) = pair().await;
+    let (ca, server, pool) = pair().await;
     let mut client = client(&pool, &server).await;
     client.append_entries(append(1, Vec::new()), option()).await.unwrap();
     let address = server.info.rpc.clone();
     server.kill().await;
-    let _server = Server::at(&address, Transport::Tls(authority.tls("alpha")), Some(CLUSTER)).await;
+    let _server = Server::start_at(&address, Transport::Tls(ca.tls("alpha")), Some(CLUSTER)).await;
     client.append_entries(append(1, Vec::new()), option()).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_node_that_is_down_grants_nothing() {
-    let authority = Authority::new();
-    let server = Server::start(Transport::Tls(authority.tls("alpha"))).await;
-    let pool = connect_as(Transport::Tls(authority.tls("beta")), beta());
+    let ca = TestCa::new();
+    let server = Server::start(Transport::Tls(ca.tls("alpha"))).await;
+    let pool = connect_as(Transport::Tls(ca.tls("beta")), client_identity());
     let mut client = client(&pool, &server).await;
     server.kill().await;
     let request = VoteRequest::new(vote(5), None);
@@ -141,9 +141,9 @@ async fn a_node_that_is_down_grants_nothing() {
 }
 
 /// Creates a snapshot file of this many bytes.
-fn snapshot(authority: &Authority, bytes: usize) -> (Vec<u8>, SnapshotOf<TypeConfig, SnapshotFile>) {
+fn snapshot(ca: &TestCa, bytes: usize) -> (Vec<u8>, SnapshotOf<TypeConfig, SnapshotFile>) {
     let content: Vec<u8> = (0..bytes).map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes()[3]).collect();
-    let path = authority.path("snapshot");
+    let path = ca.path("snapshot");
     std::fs::write(&path, &content).unwrap();
     let sha256 = Sha256::digest(&content).into();
     let len = u64::try_from(bytes).unwrap();
@@ -165,12 +165,12 @@ fn files_in(server: &Server) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_of_twenty_megabytes_arrives_byte_for_byte() {
-    let (authority, server, pool) = pair().await;
-    let (content, snapshot) = snapshot(&authority, (20 << 20) + 17);
+    let (ca, server, pool) = pair().await;
+    let (content, snapshot) = snapshot(&ca, (20 << 20) + 17);
     let meta = snapshot.meta.clone();
     let mut client = pool.clone().new_snapshot_client(1, &server.info).await;
-    let answer = client.full_snapshot(vote(5), snapshot, never(), option()).await.unwrap();
-    assert_eq!(answer.vote, vote(5));
+    let response = client.full_snapshot(vote(5), snapshot, never(), option()).await.unwrap();
+    assert_eq!(response.vote, vote(5));
     let received = server.handler.snapshots.lock().unwrap().pop().unwrap();
     assert_eq!(received.0, meta);
     assert_eq!(received.1.path.extension().unwrap(), "tmp");
@@ -179,16 +179,16 @@ async fn a_snapshot_of_twenty_megabytes_arrives_byte_for_byte() {
 
 #[tokio::test]
 async fn an_empty_snapshot_arrives_too() {
-    let (authority, server, pool) = pair().await;
-    let (_, snapshot) = snapshot(&authority, 0);
+    let (ca, server, pool) = pair().await;
+    let (_, snapshot) = snapshot(&ca, 0);
     client(&pool, &server).await.full_snapshot(vote(5), snapshot, never(), option()).await.unwrap();
     assert_eq!(server.handler.snapshots.lock().unwrap()[0].1.len, 0);
 }
 
 #[tokio::test]
 async fn a_damaged_snapshot_is_refused_and_deleted() {
-    let (authority, server, pool) = pair().await;
-    let (mut content, snapshot) = snapshot(&authority, 3 << 20);
+    let (ca, server, pool) = pair().await;
+    let (mut content, snapshot) = snapshot(&ca, 3 << 20);
     content[1 << 20] ^= 1;
     std::fs::write(&snapshot.snapshot.path, &content).unwrap();
     let sent = client(&pool, &server).await.full_snapshot(vote(5), snapshot, never(), option()).await;
@@ -200,8 +200,8 @@ async fn a_damaged_snapshot_is_refused_and_deleted() {
 
 #[tokio::test]
 async fn a_snapshot_the_handler_does_not_want_is_deleted() {
-    let (authority, server, pool) = pair().await;
-    let (_, snapshot) = snapshot(&authority, 3 << 20);
+    let (ca, server, pool) = pair().await;
+    let (_, snapshot) = snapshot(&ca, 3 << 20);
     let sent = client(&pool, &server).await.full_snapshot(vote(0), snapshot, never(), option()).await;
     assert!(sent.unwrap_err().to_string().contains("not wanted"));
     assert_eq!(files_in(&server), 0);
@@ -209,8 +209,8 @@ async fn a_snapshot_the_handler_does_not_want_is_deleted() {
 
 #[tokio::test]
 async fn a_snapshot_cancelled_by_raft_ends_at_once() {
-    let (authority, server, pool) = pair().await;
-    let (_, snapshot) = snapshot(&authority, 20 << 20);
+    let (ca, server, pool) = pair().await;
+    let (_, snapshot) = snapshot(&ca, 20 << 20);
     let cancel = async { ReplicationClosed::new("no longer leader") };
     let sent = client(&pool, &server).await.full_snapshot(vote(5), snapshot, cancel, option()).await;
     assert!(matches!(sent.unwrap_err(), StreamingError::Closed(_)));

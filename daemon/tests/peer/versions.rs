@@ -1,7 +1,7 @@
 //! Old TLS versions on the peer port, tested with hand-written client messages.
 
+use crate::cluster_ca::{material, new_ca};
 use crate::fake::Server;
-use crate::own::{authority, material};
 use konsuld::peer::Transport;
 use konsuld::tls::{Tls, TlsVersion};
 use std::sync::atomic::Ordering;
@@ -43,7 +43,7 @@ fn hello(minor: u8) -> Vec<u8> {
 }
 
 /// Returns the type of the record in the response, or `None` if the server closed the connection.
-async fn answer(server: &Server, minor: u8) -> Option<u8> {
+async fn response_type(server: &Server, minor: u8) -> Option<u8> {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream.write_all(&hello(minor)).await.unwrap();
     let mut first = [0];
@@ -55,7 +55,7 @@ async fn answer(server: &Server, minor: u8) -> Option<u8> {
 
 #[tokio::test]
 async fn versions_below_the_minimum_are_refused_and_the_minimum_is_taken() {
-    let ca = authority();
+    let ca = new_ca();
     let own = material(&ca, 1, "alpha");
     let table = [
         (TlsVersion::V1_3, TLS_1_0, false),
@@ -70,11 +70,11 @@ async fn versions_below_the_minimum_are_refused_and_the_minimum_is_taken() {
             let tls = Tls::of(&own, min_version).unwrap();
             let transport = if permissive { Transport::Permissive(tls) } else { Transport::Tls(tls) };
             let server = Server::start(transport).await;
-            let answered = answer(&server, minor).await;
+            let answered = response_type(&server, minor).await;
             let what = format!("minimum {min_version:?}, permissive {permissive}, client 3.{minor}: {answered:?}");
             assert_eq!(answered == Some(HANDSHAKE), taken, "{what}");
             assert!(taken || answered.is_none() || answered == Some(ALERT), "{what}");
-            assert_eq!(server.handler.asked.load(Ordering::SeqCst), 0, "{what}");
+            assert_eq!(server.handler.handshakes.load(Ordering::SeqCst), 0, "{what}");
         }
     }
 }

@@ -2,9 +2,9 @@
 
 use super::http::Reply;
 use super::net::Net;
-use super::node::ask;
-use super::wait::{so, uninterrupted, wait_until};
-use super::{Cluster, Node, Options, entered, konsulctl};
+use super::node::send_as;
+use super::wait::{ensure, retry_on_eintr, wait_until};
+use super::{Cluster, Node, Options, joined_cluster, konsulctl};
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Exit code of a removed host. A restart would not help.
-pub(crate) const REMOVED: Option<i32> = Some(3);
+pub(crate) const EXIT_REMOVED: Option<i32> = Some(3);
 /// The port for DNS queries.
 const DNS: u16 = 8600;
 /// The address of the instance that the tests register.
@@ -28,7 +28,7 @@ pub(crate) fn servers(count: usize, hosts: usize) -> Cluster {
 }
 
 fn servers_with(options: Options) -> Cluster {
-    let cluster = entered(options);
+    let cluster = joined_cluster(options);
     for host in &cluster.spare {
         let dns = SocketAddr::new(host.http.ip(), DNS);
         host.replace_in_config("[http]\n", &format!("[dns]\nlisten = [\"{dns}\"]\n[http]\n"));
@@ -52,40 +52,40 @@ pub(crate) fn with_agent(options: Options) -> Cluster {
 }
 
 pub(crate) fn token_of(server: &Node) -> String {
-    konsulctl::done(server, "cluster generate-token --role agent")
+    konsulctl::run_ok(server, "cluster generate-token --role agent")
 }
 
 /// Starts a host, and lets it join by a request.
 pub(crate) fn join(host: &Node, token: &str) {
     host.start();
-    host.wait_waiting();
-    done(&ask(host, "", "POST /v1/cluster/join", &json!({ "token": token }).to_string()));
+    host.wait_joinable();
+    expect_ok(&send_as(host, "", "POST /v1/cluster/join", &json!({ "token": token }).to_string()));
     wait_ready(host);
 }
 
 pub(crate) fn wait_ready(agent: &Node) {
     wait_until(&format!("{} is ready", agent.name), || {
         let (code, reasons) = agent.ready()?;
-        so(code == 200, format!("{reasons:?}"))
+        ensure(code == 200, format!("{reasons:?}"))
     });
 }
 
 #[track_caller]
-fn done(reply: &Reply) {
+fn expect_ok(reply: &Reply) {
     assert_eq!(reply.status, 200, "{reply}");
 }
 
 pub(crate) fn register(host: &Node, service: &Value) {
-    done(&ask(host, "", "PUT /v1/agent/service/register", &service.to_string()));
+    expect_ok(&send_as(host, "", "PUT /v1/agent/service/register", &service.to_string()));
 }
 
 /// Waits until a server lists this check of the host with this status.
 pub(crate) fn wait_status(server: &Node, host: &Node, check: &str, status: &str) {
     wait_until(&format!("{check} of {} is {status}", host.name), || {
         let reply = server.get(&format!("/v1/health/node/{}", host.name)).map_err(|error| error.to_string())?;
-        so(reply.status == 200, reply.to_string())?;
+        ensure(reply.status == 200, reply.to_string())?;
         let checks: Vec<Value> = reply.json();
-        so(checks.iter().any(|row| row["CheckID"] == check && row["Status"] == status), reply.to_string())
+        ensure(checks.iter().any(|row| row["CheckID"] == check && row["Status"] == status), reply.to_string())
     });
 }
 
@@ -93,21 +93,21 @@ pub(crate) fn wait_status(server: &Node, host: &Node, check: &str, status: &str)
 pub(crate) fn addresses(host: &Node, name: &str) -> Result<Vec<String>, String> {
     let mut query = Message::new(4711, MessageType::Query, OpCode::Query);
     query.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
-    let own = if host.netns.is_some() { Net::here() } else { host.http.ip() };
+    let own = if host.netns.is_some() { Net::test_address() } else { host.http.ip() };
     let socket = UdpSocket::bind((own, 0)).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     socket.send_to(&query.to_vec().unwrap(), (host.http.ip(), DNS)).unwrap();
     let mut reply = [0; 512];
-    let length = uninterrupted(|| socket.recv(&mut reply)).map_err(|error| error.to_string())?;
+    let length = retry_on_eintr(|| socket.recv(&mut reply)).map_err(|error| error.to_string())?;
     let reply = Message::from_vec(&reply[..length]).unwrap();
-    so(reply.metadata.response_code != ResponseCode::ServFail, "SERVFAIL")?;
+    ensure(reply.metadata.response_code != ResponseCode::ServFail, "SERVFAIL")?;
     Ok(reply.answers.iter().map(|record| record.data.to_string()).collect())
 }
 
 pub(crate) fn wait_addresses(host: &Node, expected: &[&str]) {
     wait_until(&format!("{} answers {expected:?}", host.name), || {
         let found = addresses(host, NAME)?;
-        so(found == expected, format!("{found:?}"))
+        ensure(found == expected, format!("{found:?}"))
     });
 }
 

@@ -2,7 +2,7 @@
 
 use super::ctl::konsulctl;
 use super::members::wait_audited;
-use super::wait::so;
+use super::wait::ensure;
 use super::{Cluster, Http, Node, wait_until};
 use konsul_api::archive::{ArchiveInfo, OfflineRestoreResponse, RestoreResponse, VerifyResponse};
 use rand::rngs::SmallRng;
@@ -78,7 +78,7 @@ pub(crate) fn assert_registered(node: &Node) {
     for path in ["/v1/health/service/web?passing", "/v1/health/service/db?passing", "/v1/query/near-db/execute"] {
         wait_until(&format!("{path} has an instance"), || {
             let reply = node.client().get(path).map_err(|error| error.to_string())?;
-            so(reply.status == 200 && reply.text().contains("\"Port\":"), reply.text())
+            ensure(reply.status == 200 && reply.text().contains("\"Port\":"), reply.text())
         });
     }
 }

@@ -3,9 +3,9 @@
 use super::certs;
 use super::janitor::Janitor;
 use super::net::{self, Net};
-use super::node::{Node, own_program, tail};
+use super::node::{Node, own_binary, tail};
 use super::subnet::Subnet;
-use super::wait::{so, wait_until};
+use super::wait::{ensure, wait_until};
 use konsul_api::cluster::{ClusterStatus, DigestResponse, Role};
 use std::fmt::Write as _;
 use std::fs;
@@ -23,19 +23,19 @@ pub(crate) enum Disk {
     #[default]
     Plain,
     /// A separate file system for each node, created by this function.
-    Each(fn(&Path)),
+    PerNode(fn(&Path)),
     /// One file system in the directory `nodes` for all nodes, created by this function.
     Shared(fn(&Path)),
 }
 
 /// The way in which the nodes form a cluster.
 #[derive(Default)]
-pub(crate) enum Entry {
+pub(crate) enum Formation {
     /// Each node knows all others and has a certificate.
     #[default]
-    Peers,
+    StaticPeers,
     /// The configuration contains only these lines from the section `cluster` on. The test lets the nodes join.
-    Own(String),
+    Custom(String),
 }
 
 /// The value of `raft.timing`.
@@ -52,7 +52,7 @@ pub(crate) enum Timing {
 #[derive(Default)]
 pub(crate) struct Options {
     pub(crate) nodes: usize,
-    pub(crate) entry: Entry,
+    pub(crate) formation: Formation,
     /// Number of additional nodes, which the others do not know. They join when a test starts them.
     pub(crate) spare: usize,
     /// Lines of the section `raft`.
@@ -109,7 +109,7 @@ impl Cluster {
         let address = |node| if options.net { net::address(node) } else { subnet.address(node) };
         let names: Vec<(String, IpAddr)> =
             (1..=options.nodes + options.spare).map(|n| (format!("n{n}"), address(n))).collect();
-        if matches!(options.entry, Entry::Peers) {
+        if matches!(options.formation, Formation::StaticPeers) {
             certs::write(&dir, &names);
         }
         let homes = dir.join("nodes");
@@ -120,7 +120,7 @@ impl Cluster {
         let nodes = names.iter().enumerate().map(|(at, (name, address))| {
             let home = homes.join(name);
             fs::create_dir(&home).unwrap();
-            if let Disk::Each(make) = options.disk {
+            if let Disk::PerNode(make) = options.disk {
                 make(&home);
             }
             let node = Node {
@@ -132,7 +132,7 @@ impl Cluster {
                 log: dir.join(format!("{name}.log")),
                 netns: net.as_ref().map(|net| net.netns(at + 1)),
                 credentials: dir.join(format!("{name}.credentials")),
-                program: Mutex::new(own_program()),
+                binary: Mutex::new(own_binary()),
                 socket: Mutex::new(None),
                 child: Mutex::new(None),
             };
@@ -145,7 +145,7 @@ impl Cluster {
     }
 
     /// Returns a node that the others do not know, with the number `n`. `config` is added to its own addresses and directories.
-    pub(crate) fn stranger(&self, n: usize, config: &str) -> Node {
+    pub(crate) fn extra_node(&self, n: usize, config: &str) -> Node {
         let (name, address) = (format!("n{n}"), self.subnet.address(n));
         let home = self.dir.join("nodes").join(&name);
         let node = Node {
@@ -157,7 +157,7 @@ impl Cluster {
             log: self.dir.join(format!("{name}.log")),
             netns: None,
             credentials: self.dir.join(format!("{name}.credentials")),
-            program: Mutex::new(own_program()),
+            binary: Mutex::new(own_binary()),
             socket: Mutex::new(None),
             child: Mutex::new(None),
         };
@@ -172,7 +172,7 @@ impl Cluster {
     }
 
     /// Returns an alternative address for node `n`.
-    pub(crate) fn elsewhere(&self, n: usize) -> IpAddr {
+    pub(crate) fn other_address(&self, n: usize) -> IpAddr {
         self.subnet.address(100 + n)
     }
 
@@ -202,13 +202,13 @@ impl Cluster {
     pub(crate) fn wait_healthy_of(&self, nodes: &[&Node]) -> ClusterStatus {
         let wanted = nodes.len();
         wait_until("a healthy cluster in which every node votes", || {
-            let (_, status) = self.look_for_leader(nodes)?;
+            let (_, status) = self.find_leader(nodes)?;
             let voters = status.members.iter().filter(|member| member.voter).count();
-            so(voters == wanted && status.members.len() == wanted, format!("members {:?}", status.members))?;
-            so(status.healthy == Some(true), format!("not healthy: {:?}", status.members))?;
+            ensure(voters == wanted && status.members.len() == wanted, format!("members {:?}", status.members))?;
+            ensure(status.healthy == Some(true), format!("not healthy: {:?}", status.members))?;
             for node in nodes {
                 let (code, reasons) = node.ready()?;
-                so(code == 200, format!("{} is not ready: {reasons:?}", node.name))?;
+                ensure(code == 200, format!("{} is not ready: {reasons:?}", node.name))?;
             }
             Ok(status)
         })
@@ -220,7 +220,7 @@ impl Cluster {
     }
 
     pub(crate) fn leader_among(&self, nodes: &[&Node]) -> usize {
-        let name = wait_until("a leader that a majority follows", || self.look_for_leader(nodes).map(|(name, _)| name));
+        let name = wait_until("a leader that a majority follows", || self.find_leader(nodes).map(|(name, _)| name));
         self.position(&name)
     }
 
@@ -230,7 +230,7 @@ impl Cluster {
         (0..self.nodes.len()).filter(|at| *at != leader).collect()
     }
 
-    fn look_for_leader(&self, nodes: &[&Node]) -> Result<(String, ClusterStatus), String> {
+    fn find_leader(&self, nodes: &[&Node]) -> Result<(String, ClusterStatus), String> {
         let mut follow = 0;
         let mut found: Option<(String, ClusterStatus)> = None;
         let mut seen = String::new();
@@ -255,7 +255,7 @@ impl Cluster {
             follow += usize::from(agrees);
         }
         let voters = status.members.iter().filter(|member| member.voter).count();
-        so(follow > voters / 2 && follow == nodes.len(), seen)?;
+        ensure(follow > voters / 2 && follow == nodes.len(), seen)?;
         Ok((name, status))
     }
 
@@ -266,17 +266,17 @@ impl Cluster {
             let statuses: Vec<ClusterStatus> = nodes.iter().map(|node| node.status()).collect::<Result<_, _>>()?;
             let applied: Vec<u64> = statuses.iter().map(|status| status.node.applied_index).collect();
             let index = *applied.iter().max().unwrap();
-            so(applied.iter().all(|at| *at == index), format!("applied {applied:?}"))?;
+            ensure(applied.iter().all(|at| *at == index), format!("applied {applied:?}"))?;
             let digests: Vec<DigestResponse> = nodes
                 .iter()
                 .map(|node| {
                     let reply = node.get(&format!("/v1/cluster/digest?index={index}&wait=1s"));
                     let reply = reply.map_err(|e| format!("{}: {e}", node.name))?;
-                    so(reply.status == 200, format!("{}: {reply}", node.name))?;
+                    ensure(reply.status == 200, format!("{}: {reply}", node.name))?;
                     Ok::<_, String>(reply.json())
                 })
                 .collect::<Result<_, _>>()?;
-            so(digests.iter().all(|digest| digest.index == digests[0].index), format!("{digests:?}"))?;
+            ensure(digests.iter().all(|digest| digest.index == digests[0].index), format!("{digests:?}"))?;
             Ok(digests)
         });
         assert!(digests.iter().all(|digest| *digest == digests[0]), "the nodes hold different states: {digests:?}");
@@ -304,9 +304,9 @@ fn config(dir: &Path, node: &Node, names: &[(String, IpAddr)], options: &Options
         options.raft,
         options.http,
     );
-    match &options.entry {
-        Entry::Own(lines) => write!(text, "[peer]\nlisten = \"{address}:8300\"\n[cluster]\n{lines}\n").unwrap(),
-        Entry::Peers if names.len() > 1 => write!(
+    match &options.formation {
+        Formation::Custom(lines) => write!(text, "[peer]\nlisten = \"{address}:8300\"\n[cluster]\n{lines}\n").unwrap(),
+        Formation::StaticPeers if names.len() > 1 => write!(
             text,
             "[peer]\nlisten = \"{address}:8300\"\nadvertise = \"{address}:8300\"\n[tls]\ncert_file = {:?}\nkey_file = {:?}\nca_file = {:?}\n\
              {}\n[cluster]\npeers = [{}]\n{}",
@@ -318,7 +318,7 @@ fn config(dir: &Path, node: &Node, names: &[(String, IpAddr)], options: &Options
             if peers.iter().any(|peer| peer.contains(&format!("\"{name}\""))) { "" } else { "form = \"never\"\n" },
         )
         .unwrap(),
-        Entry::Peers => {}
+        Formation::StaticPeers => {}
     }
     text
 }

@@ -5,15 +5,15 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 /// The prefixes of the variables that cargo sets for a test. Some build scripts would run again if they saw other values.
-const OF_THIS_TEST: [&str; 3] = ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"];
+const CARGO_ENV_PREFIXES: [&str; 3] = ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"];
 
 /// Returns the binary beside konsuld, built from the current sources.
 ///
 /// `cargo test --test NAME` builds only the binaries of the package with that test, so cargo is asked once more. Building konsulctl for
 /// one of its tests selects the same features of the dependencies as `cargo test`.
 pub(crate) fn konsulctl() -> &'static Path {
-    static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
-    PROGRAM.get_or_init(|| {
+    static BINARY: OnceLock<PathBuf> = OnceLock::new();
+    BINARY.get_or_init(|| {
         let programs = Path::new(env!("CARGO_BIN_EXE_konsuld")).parent().unwrap();
         let mut cargo = Command::new(env!("CARGO"));
         cargo.args(["test", "--offline", "--workspace", "--no-run", "--test", "cli", "--target-dir"]);
@@ -22,7 +22,7 @@ pub(crate) fn konsulctl() -> &'static Path {
             cargo.arg("--release");
         }
         for (name, _) in std::env::vars_os() {
-            if OF_THIS_TEST.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            if CARGO_ENV_PREFIXES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
                 cargo.env_remove(name);
             }
         }

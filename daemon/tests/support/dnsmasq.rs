@@ -11,7 +11,7 @@ use tempfile::TempDir;
 /// Each server has its own address, so the port can be fixed.
 pub(crate) const PORT: u16 = 5300;
 /// Maximum time until the server answers.
-const LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Dnsmasq {
     address: SocketAddr,
@@ -78,7 +78,7 @@ impl Dnsmasq {
         while TcpStream::connect(self.address).is_err() {
             let ended = self.running.as_mut().and_then(|child| child.try_wait().unwrap());
             assert!(ended.is_none(), "dnsmasq ended with {ended:?}");
-            assert!(began.elapsed() < LIMIT, "dnsmasq does not listen on {}", self.address);
+            assert!(began.elapsed() < START_TIMEOUT, "dnsmasq does not listen on {}", self.address);
             std::thread::sleep(Duration::from_millis(5));
         }
     }

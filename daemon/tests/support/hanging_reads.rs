@@ -13,23 +13,23 @@ use std::path::{Path, PathBuf};
 struct Controller {
     root: &'static str,
     file: &'static str,
-    hanging: &'static str,
+    hanging_limit: &'static str,
     unlimited: &'static str,
 }
 
 fn controller() -> Option<Controller> {
     let root = "/sys/fs/cgroup/blkio";
     if Path::new(root).exists() {
-        return Some(Controller { root, file: "blkio.throttle.read_bps_device", hanging: "2", unlimited: "0" });
+        return Some(Controller { root, file: "blkio.throttle.read_bps_device", hanging_limit: "2", unlimited: "0" });
     }
     let enabled = fs::read_to_string("/sys/fs/cgroup/cgroup.subtree_control").ok()?;
-    let unified = Controller { root: "/sys/fs/cgroup", file: "io.max", hanging: "rbps=2", unlimited: "rbps=max" };
+    let unified = Controller { root: "/sys/fs/cgroup", file: "io.max", hanging_limit: "rbps=2", unlimited: "rbps=max" };
     enabled.split_whitespace().any(|name| name == "io").then_some(unified)
 }
 
 /// Returns the reason if this machine cannot delay reads.
-pub(crate) fn missing() -> Option<String> {
-    mount::missing().or_else(|| controller().is_none().then(|| "no control group limits disks here".to_owned()))
+pub(crate) fn skip_reason() -> Option<String> {
+    mount::skip_reason().or_else(|| controller().is_none().then(|| "no control group limits disks here".to_owned()))
 }
 
 /// The reads continue when this value is dropped. That must happen before the node is killed.
@@ -51,7 +51,7 @@ impl HangingReads {
         fs::create_dir(&group).unwrap();
         let reads = HangingReads { controller, group, device: format!("{}:{}", major(device), minor(device)), process };
         fs::write(reads.group.join("cgroup.procs"), process.to_string()).unwrap();
-        reads.limit(reads.controller.hanging);
+        reads.limit(reads.controller.hanging_limit);
         state.sync_all().unwrap();
         page_out(process, &node.state_file());
         fadvise(&state, 0, None, Advice::DontNeed).unwrap();

@@ -92,7 +92,7 @@ pub(crate) struct Event {
 }
 
 /// A search that takes longer is inconclusive.
-const SEARCH: Duration = Duration::from_secs(20);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns an error with a key whose history no order of operations explains. Panics if the search is inconclusive.
 pub(crate) fn check(history: &[Event]) -> Result<(), String> {
@@ -101,14 +101,14 @@ pub(crate) fn check(history: &[Event]) -> Result<(), String> {
         by_key.entry(event.key).or_default().push(event.clone());
     }
     for (key, events) in by_key {
-        let (tell, told) = mpsc::channel();
+        let (tell, reported) = mpsc::channel();
         let judged = events.clone();
-        let judge = move || tell.send(is_linearizable(&of_consequence(&judged)) || is_linearizable(&judged));
+        let judge = move || tell.send(is_linearizable(&relevant_events(&judged)) || is_linearizable(&judged));
         std::thread::Builder::new().stack_size(64 << 20).spawn(judge).unwrap();
-        match told.recv_timeout(SEARCH) {
+        match reported.recv_timeout(SEARCH_TIMEOUT) {
             Ok(true) => {}
             Ok(false) => return Err(format!("key {key} is not linearizable: {}", describe(events))),
-            Err(_) => panic!("key {key}: not decided within {SEARCH:?}: {}", describe(events)),
+            Err(_) => panic!("key {key}: not decided within {SEARCH_TIMEOUT:?}: {}", describe(events)),
         }
     }
     Ok(())
@@ -130,7 +130,7 @@ fn describe(mut events: Vec<Event>) -> String {
 
 /// Omits operations that got no response and whose value no client read. They may never have taken effect, and each one doubles the search.
 /// If an order of the others explains all responses, those operations are not needed. Otherwise they are included.
-fn of_consequence(events: &[Event]) -> Vec<Event> {
+fn relevant_events(events: &[Event]) -> Vec<Event> {
     let met = |value: u64| {
         events.iter().any(|event| match (&event.op, &event.returned) {
             (_, Some((_, Ret::Value(read)))) => *read == Some(value),
@@ -186,7 +186,7 @@ fn is_linearizable(events: &[Event]) -> bool {
 /// A history from a busy machine, in microseconds, extended by twelve writes without a response. Each of them multiplies the length of the
 /// search.
 #[test]
-fn writes_without_an_answer_do_not_hide_the_evidence_of_others() {
+fn unanswered_writes_hide_no_linearizability_violation() {
     let recorded = [
         (5, Op::Put(94), 0, Some((287938, Ret::Done))),
         (0, Op::Get, 55501, Some((56676, Ret::Value(None)))),

@@ -10,15 +10,15 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 /// Timeout of one command.
-const PATIENCE: Duration = Duration::from_secs(90);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 /// Separates the exit code of a command from its output.
-const END: &str = "== ended with";
+const EXIT_MARKER: &str = "== ended with";
 
 pub(crate) struct Host {
     pub(crate) name: String,
     shell: Child,
-    keyboard: ChildStdin,
-    screen: Receiver<String>,
+    stdin: ChildStdin,
+    output: Receiver<String>,
 }
 
 impl Host {
@@ -44,7 +44,7 @@ impl Host {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let (keyboard, output) = (shell.stdin.take().unwrap(), shell.stdout.take().unwrap());
+        let (stdin, output) = (shell.stdin.take().unwrap(), shell.stdout.take().unwrap());
         let (lines, screen) = mpsc::channel();
         // The thread ends with the shell.
         std::thread::spawn(move || {
@@ -54,20 +54,20 @@ impl Host {
                 }
             }
         });
-        let mut host = Host { name, shell, keyboard, screen };
-        assert_eq!(host.done("hostname"), host.name);
+        let mut host = Host { name, shell, stdin, output: screen };
+        assert_eq!(host.run_ok("hostname"), host.name);
         host
     }
 
     /// Runs a line, and returns its exit code and its complete output.
-    pub(crate) fn types(&mut self, line: &str) -> (i32, String) {
-        writeln!(self.keyboard, "{line}\necho '{END}' $?").unwrap();
+    pub(crate) fn run(&mut self, line: &str) -> (i32, String) {
+        writeln!(self.stdin, "{line}\necho '{EXIT_MARKER}' $?").unwrap();
         let mut shown = Vec::new();
         loop {
-            let Ok(line) = self.screen.recv_timeout(PATIENCE) else {
+            let Ok(line) = self.output.recv_timeout(COMMAND_TIMEOUT) else {
                 panic!("{}: no end of `{line}`; until now: {shown:#?}", self.name)
             };
-            match line.strip_prefix(END) {
+            match line.strip_prefix(EXIT_MARKER) {
                 Some(code) => return (code.trim().parse().unwrap(), shown.join("\n")),
                 None => shown.push(line),
             }
@@ -76,8 +76,8 @@ impl Host {
 
     /// Runs a line that has to succeed.
     #[track_caller]
-    pub(crate) fn done(&mut self, line: &str) -> String {
-        let (code, shown) = self.types(line);
+    pub(crate) fn run_ok(&mut self, line: &str) -> String {
+        let (code, shown) = self.run(line);
         assert_eq!(code, 0, "{}$ {line}\n{shown}", self.name);
         shown
     }

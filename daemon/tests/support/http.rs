@@ -1,6 +1,6 @@
 //! A small blocking HTTP/1.1 client that distinguishes requests that were not sent, not answered, or interrupted.
 
-use super::wait::uninterrupted;
+use super::wait::retry_on_eintr;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -25,7 +25,7 @@ pub(crate) struct Reply {
 
 /// The reason why there is no response.
 #[derive(Debug)]
-pub(crate) enum Failed {
+pub(crate) enum RequestError {
     /// There was no connection, so the request was certainly not performed.
     NotSent(io::Error),
     /// The connection was closed before the first byte of the response.
@@ -34,12 +34,12 @@ pub(crate) enum Failed {
     Broken(io::Error),
 }
 
-impl fmt::Display for Failed {
+impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failed::NotSent(e) => write!(f, "not sent: {e}"),
-            Failed::Unanswered(e) => write!(f, "closed before an answer: {e}"),
-            Failed::Broken(e) => write!(f, "broken off: {e}"),
+            RequestError::NotSent(e) => write!(f, "not sent: {e}"),
+            RequestError::Unanswered(e) => write!(f, "closed before an answer: {e}"),
+            RequestError::Broken(e) => write!(f, "broken off: {e}"),
         }
     }
 }
@@ -78,39 +78,45 @@ impl Http {
         Http { address, timeout, stream: None }
     }
 
-    pub(crate) fn get(&mut self, path: &str) -> Result<Reply, Failed> {
+    pub(crate) fn get(&mut self, path: &str) -> Result<Reply, RequestError> {
         self.request("GET", path, b"")
     }
 
     /// Writes a key. `query` may contain `cas=N`.
-    pub(crate) fn put(&mut self, key: &str, query: &str, value: &[u8]) -> Result<Reply, Failed> {
+    pub(crate) fn put(&mut self, key: &str, query: &str, value: &[u8]) -> Result<Reply, RequestError> {
         self.request("PUT", &format!("/v1/kv/{key}?{query}"), value)
     }
 
-    pub(crate) fn request(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Reply, Failed> {
+    pub(crate) fn request(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Reply, RequestError> {
         self.request_with(method, path, "", body)
     }
 
     /// Sends a request. `more` contains additional header lines, each with its line end.
-    pub(crate) fn request_with(&mut self, method: &str, path: &str, more: &str, body: &[u8]) -> Result<Reply, Failed> {
+    pub(crate) fn request_with(
+        &mut self,
+        method: &str,
+        path: &str,
+        more: &str,
+        body: &[u8],
+    ) -> Result<Reply, RequestError> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
-            None => self.connect().map_err(Failed::NotSent)?,
+            None => self.connect().map_err(RequestError::NotSent)?,
         };
         let host = if more.starts_with("Host:") { String::new() } else { format!("Host: {}\r\n", self.address) };
         let head = format!("{method} {path} HTTP/1.1\r\n{host}{more}Content-Length: {}\r\n\r\n", body.len());
         let mut message = head.into_bytes();
         message.extend_from_slice(body);
-        stream.get_mut().write_all(&message).map_err(Failed::Unanswered)?;
-        match uninterrupted(|| stream.fill_buf().map(<[u8]>::len)) {
-            Ok(0) => return Err(Failed::Unanswered(io::ErrorKind::UnexpectedEof.into())),
+        stream.get_mut().write_all(&message).map_err(RequestError::Unanswered)?;
+        match retry_on_eintr(|| stream.fill_buf().map(<[u8]>::len)) {
+            Ok(0) => return Err(RequestError::Unanswered(io::ErrorKind::UnexpectedEof.into())),
             Ok(_) => {}
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                return Err(Failed::Broken(io::ErrorKind::TimedOut.into()));
+                return Err(RequestError::Broken(io::ErrorKind::TimedOut.into()));
             }
-            Err(e) => return Err(Failed::Unanswered(e)),
+            Err(e) => return Err(RequestError::Unanswered(e)),
         }
-        let reply = read_reply(&mut stream).map_err(Failed::Broken)?;
+        let reply = read_reply(&mut stream).map_err(RequestError::Broken)?;
         if !reply.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close")) {
             self.stream = Some(stream);
         }

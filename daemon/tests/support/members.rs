@@ -1,6 +1,6 @@
 //! The members of a cluster: their votes, their addresses, their connections, and the audit of their changes.
 
-use super::wait::{so, wait_until};
+use super::wait::{ensure, wait_until};
 use super::{Cluster, Node};
 use bytes::Bytes;
 use konsul_api::audit::AuditRow;
@@ -22,8 +22,8 @@ pub(crate) fn wait_members(nodes: &[&Node], voters: usize, learners: usize) {
         for node in nodes {
             let status = node.status()?;
             let votes = status.members.iter().filter(|member| member.voter).count();
-            so((votes, status.members.len() - votes) == (voters, learners), format!("{:?}", status.members))?;
-            so(status.leader.is_some(), "no leader")?;
+            ensure((votes, status.members.len() - votes) == (voters, learners), format!("{:?}", status.members))?;
+            ensure(status.leader.is_some(), "no leader")?;
         }
         Ok(())
     });
@@ -33,11 +33,11 @@ pub(crate) fn wait_members(nodes: &[&Node], voters: usize, learners: usize) {
 pub(crate) fn wait_audited(node: &Node, event: &str, parts: &[&str]) -> AuditRow {
     wait_until(&format!("the audit has {event} with {parts:?}"), || {
         let rows: Vec<AuditRow> = node.get("/v1/cluster/audit").map_err(|error| error.to_string())?.json();
-        let told = |row: &&AuditRow| {
+        let reported = |row: &&AuditRow| {
             let text = format!("{} {} {} {} {}", row.who, row.from, row.node, row.what, row.outcome);
             row.event == event && parts.iter().all(|part| text.contains(part))
         };
-        rows.iter().find(told).cloned().ok_or_else(|| format!("{rows:#?}"))
+        rows.iter().find(reported).cloned().ok_or_else(|| format!("{rows:#?}"))
     })
 }
 
@@ -58,12 +58,12 @@ pub(crate) fn call(tls: Tls, name: &str, id: u64, to: &Node) -> Result<Bytes, Ca
 }
 
 impl Cluster {
-    /// Changes the node's address in its own configuration, and in those of the nodes in `told`.
-    pub(crate) fn move_node(&mut self, at: usize, told: &[usize]) {
-        let (from, to) = (self.nodes[at].http.ip(), self.elsewhere(at + 1));
+    /// Changes the node's address in its own configuration, and in those of the nodes in `reported`.
+    pub(crate) fn move_node(&mut self, at: usize, reported: &[usize]) {
+        let (from, to) = (self.nodes[at].http.ip(), self.other_address(at + 1));
         let (from_text, to_text) = (format!("{from}:"), format!("{to}:"));
         self.nodes[at].replace_in_config(&from_text, &to_text);
-        for other in told {
+        for other in reported {
             self.nodes[*other].replace_in_config(&from_text, &to_text);
         }
         self.nodes[at].http = SocketAddr::new(to, 8500);
@@ -75,7 +75,7 @@ impl Cluster {
             let leader = self.nodes[self.leader()].status()?;
             let moved =
                 |node: &Node| member(&leader, &node.name).is_some_and(|m| m.http.ends_with(&node.http.to_string()));
-            so(self.nodes.iter().all(moved), format!("{:?}", leader.members))
+            ensure(self.nodes.iter().all(moved), format!("{:?}", leader.members))
         });
         let status = self.wait_healthy();
         for node in &self.nodes {

@@ -31,9 +31,9 @@ pub(crate) mod workload;
 use std::io::Write;
 
 pub(crate) use cluster::{Cluster, Options, Timing};
-pub(crate) use http::{Failed, Http, Reply};
-pub(crate) use konsulctl::entered;
-pub(crate) use node::{Node, ask};
+pub(crate) use http::{Http, Reply, RequestError};
+pub(crate) use konsulctl::joined_cluster;
+pub(crate) use node::{Node, send_as};
 pub(crate) use port::own_address;
 pub(crate) use wait::wait_until;
 pub(crate) use workload::{Outcome, Writers, check_writes};

@@ -1,7 +1,7 @@
 //! File systems for single tests: small ones, and one that simulates power cuts.
 
 use super::repeated::Repeated;
-use super::wait::{so, wait_until};
+use super::wait::{ensure, wait_until};
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use rustix::ioctl::{Getter, Setter, ioctl};
 use rustix::process::geteuid;
@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Returns the reason if this machine does not allow mounts.
-pub(crate) fn missing() -> Option<String> {
+pub(crate) fn skip_reason() -> Option<String> {
     if !geteuid().is_root() {
         return Some("mounting needs root".to_owned());
     }
@@ -24,7 +24,7 @@ pub(crate) fn missing() -> Option<String> {
 
 fn run(program: &str, args: &[&str]) -> Result<(), String> {
     let output = Command::new(program).args(args).output().map_err(|e| format!("{program}: {e}"))?;
-    so(output.status.success(), format!("{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr)))
+    ensure(output.status.success(), format!("{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr)))
 }
 
 fn text(path: &Path) -> &str {
@@ -32,7 +32,7 @@ fn text(path: &Path) -> &str {
 }
 
 /// Mounts a file system in memory.
-pub(crate) fn small(dir: &Path) {
+pub(crate) fn small_tmpfs(dir: &Path) {
     run("mount", &["-t", "tmpfs", "-o", "size=96m", "tmpfs", text(dir)]).unwrap();
 }
 
@@ -101,7 +101,7 @@ fn mount_copy(image: &Path, dir: &Path) {
 }
 
 /// Creates an ext4 file system of 1 GiB.
-pub(crate) fn gibibyte(dir: &Path) {
+pub(crate) fn ext4_gibibyte(dir: &Path) {
     let image = dir.with_extension("img");
     File::create(&image).unwrap().set_len(1 << 30).unwrap();
     run("mkfs.ext4", &["-q", "-F", text(&image)]).unwrap();
@@ -109,7 +109,7 @@ pub(crate) fn gibibyte(dir: &Path) {
 }
 
 /// Creates an ext4 file system that is larger than the space of its device.
-pub(crate) fn thin(dir: &Path) {
+pub(crate) fn thin_provisioned(dir: &Path) {
     let below = dir.with_extension("below");
     fs::create_dir(&below).unwrap();
     run("mount", &["-t", "tmpfs", "-o", "size=48m", "tmpfs", text(&below)]).unwrap();
@@ -122,7 +122,7 @@ pub(crate) fn thin(dir: &Path) {
 }
 
 /// Adds the missing space, and mounts the file system again, because it may be read-only after an error.
-pub(crate) fn widen(dir: &Path) {
+pub(crate) fn grow_device(dir: &Path) {
     let below = dir.with_extension("below");
     run("mount", &["-o", "remount,size=1g", text(&below)]).unwrap();
     mount_copy(&below.join("disk"), dir);
@@ -150,17 +150,17 @@ pub(crate) fn make_read_only(dir: &Path) {
 #[expect(unsafe_code, reason = "an ioctl")]
 pub(crate) fn limit_device(dir: &Path, bytes: u64) {
     /// `LOOP_SET_STATUS64` and `LOOP_GET_STATUS64`
-    const SET: u32 = 0x4c04;
-    const GET: u32 = 0x4c05;
+    const LOOP_SET_STATUS: u32 = 0x4c04;
+    const LOOP_GET_STATUS: u32 = 0x4c05;
     /// `struct loop_info64`, which contains `lo_sizelimit`.
-    type Info = [u64; 29];
+    type LoopInfo = [u64; 29];
     const SIZE_LIMIT: usize = 4;
     let device = OpenOptions::new().read(true).write(true).open(device_of(dir)).unwrap();
     // SAFETY: both read or write one `struct loop_info64`, which has this size.
-    let mut info = unsafe { ioctl(&device, Getter::<GET, Info>::new()) }.unwrap();
+    let mut info = unsafe { ioctl(&device, Getter::<LOOP_GET_STATUS, LoopInfo>::new()) }.unwrap();
     info[SIZE_LIMIT] = bytes;
     // SAFETY: this ioctl reads one `struct loop_info64`, which has this size.
-    unsafe { ioctl(&device, Setter::<SET, Info>::new(info)) }.unwrap();
+    unsafe { ioctl(&device, Setter::<LOOP_SET_STATUS, LoopInfo>::new(info)) }.unwrap();
 }
 
 /// Simulates a power cut: the file system keeps only flushed data, and all later operations fail.

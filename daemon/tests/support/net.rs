@@ -13,11 +13,11 @@ pub(crate) struct Net {
     prefix: String,
     nodes: usize,
     /// The original namespace of the test's thread.
-    before: File,
+    original_netns: File,
 }
 
 /// Returns the reason if this machine does not allow such a network.
-pub(crate) fn missing() -> Option<String> {
+pub(crate) fn skip_reason() -> Option<String> {
     if !geteuid().is_root() {
         return Some("network namespaces need root".to_owned());
     }
@@ -38,7 +38,7 @@ pub(crate) fn address(node: usize) -> IpAddr {
 }
 
 /// Deletes the table with all rules, whether or not it exists.
-const FORGET: &str = "add table bridge part\ndelete table bridge part\n";
+const DELETE_RULES: &str = "add table bridge part\ndelete table bridge part\n";
 
 fn run(program: &str, args: &str) {
     let output = Command::new(program).args(args.split_whitespace()).output().unwrap();
@@ -56,8 +56,8 @@ impl Net {
     pub(crate) fn create(serial: u32, nodes: usize) -> Net {
         let prefix = prefix(serial);
         let switch = format!("{prefix}sw");
-        let before = File::open("/proc/thread-self/ns/net").unwrap();
-        let net = Net { prefix, nodes, before };
+        let original_netns = File::open("/proc/thread-self/ns/net").unwrap();
+        let net = Net { prefix, nodes, original_netns };
         run("ip", &format!("netns add {switch}"));
         run("ip", &format!("-n {switch} link set lo up"));
         run("ip", &format!("-n {switch} link add br0 type bridge"));
@@ -87,7 +87,7 @@ impl Net {
     }
 
     /// Returns the test's own address in this network.
-    pub(crate) fn here() -> IpAddr {
+    pub(crate) fn test_address() -> IpAddr {
         IpAddr::V4(Ipv4Addr::new(10, 77, 0, 254))
     }
 
@@ -116,12 +116,12 @@ impl Net {
     /// Replaces the rules for packets between nodes.
     fn filter(&self, rules: &str) {
         self.nft(&format!(
-            "{FORGET}table bridge part {{\nchain cut {{\ntype filter hook forward priority 0; policy accept;\n{rules}}}\n}}\n"
+            "{DELETE_RULES}table bridge part {{\nchain cut {{\ntype filter hook forward priority 0; policy accept;\n{rules}}}\n}}\n"
         ));
     }
 
     pub(crate) fn heal(&self) {
-        self.nft(FORGET);
+        self.nft(DELETE_RULES);
     }
 
     /// Limits the rate at which this node receives, in kbit per second. `None` removes the limit.
@@ -160,7 +160,7 @@ impl Net {
 
 impl Drop for Net {
     fn drop(&mut self) {
-        if let Err(e) = move_into_link_name_space(self.before.as_fd(), Some(LinkNameSpaceType::Network)) {
+        if let Err(e) = move_into_link_name_space(self.original_netns.as_fd(), Some(LinkNameSpaceType::Network)) {
             eprintln!("cannot leave the test's network: {e}");
         }
         // The janitor removes the namespaces in any case.

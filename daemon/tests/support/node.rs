@@ -1,6 +1,6 @@
 //! A real konsuld process, and the operations of the tests on it.
 
-use super::http::{Failed, Http, Reply};
+use super::http::{Http, Reply, RequestError};
 use super::wait::wait_until;
 use konsul_api::cluster::ClusterStatus;
 use konsul_api::health::Health;
@@ -14,12 +14,12 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Timeout of status requests. A healthy node answers them at once.
-const ASK: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Script that starts the binary in its arguments. The binary gets the standard input as its socket for HTTP, as systemd would pass it.
-const ACTIVATE: &str = "LISTEN_PID=$$ LISTEN_FDS=1 LISTEN_FDNAMES=http exec \"$@\" 3<&0 </dev/null";
+const ACTIVATION_SCRIPT: &str = "LISTEN_PID=$$ LISTEN_FDS=1 LISTEN_FDNAMES=http exec \"$@\" 3<&0 </dev/null";
 
 /// Returns the path of the konsuld that was built from this source tree.
-pub(crate) fn own_program() -> PathBuf {
+pub(crate) fn own_binary() -> PathBuf {
     PathBuf::from(env!("CARGO_BIN_EXE_konsuld"))
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct Node {
     /// The credentials directory that systemd would pass. The process gets its path if the directory exists.
     pub(crate) credentials: PathBuf,
     /// The binary to start: the konsuld of this source tree, or another one.
-    pub(super) program: Mutex<PathBuf>,
+    pub(super) binary: Mutex<PathBuf>,
     /// The socket for HTTP, if the test holds it. Each process gets a copy.
     pub(super) socket: Mutex<Option<TcpListener>>,
     pub(super) child: Mutex<Option<Child>>,
@@ -46,7 +46,7 @@ impl Node {
         let mut child = self.child.lock().unwrap();
         assert!(child.is_none(), "{} runs already", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log).unwrap();
-        let daemon = self.program.lock().unwrap().clone();
+        let daemon = self.binary.lock().unwrap().clone();
         let socket = self.socket.lock().unwrap().as_ref().map(|socket| OwnedFd::from(socket.try_clone().unwrap()));
         let mut command = match (&self.netns, &socket) {
             (Some(netns), _) => {
@@ -56,7 +56,7 @@ impl Node {
             }
             (None, Some(_)) => {
                 let mut command = Command::new("bash");
-                command.args(["-c", ACTIVATE, "bash"]).arg(daemon);
+                command.args(["-c", ACTIVATION_SCRIPT, "bash"]).arg(daemon);
                 command
             }
             (None, None) => Command::new(daemon),
@@ -77,8 +77,8 @@ impl Node {
     }
 
     /// Sets another binary, which is used from the next start on.
-    pub(crate) fn install(&self, program: &Path) {
-        *self.program.lock().unwrap() = program.to_owned();
+    pub(crate) fn install(&self, binary: &Path) {
+        *self.binary.lock().unwrap() = binary.to_owned();
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -116,19 +116,19 @@ impl Node {
     }
 
     /// Sends SIGHUP, after which the node reads its configuration again.
-    pub(crate) fn hang_up(&self) {
+    pub(crate) fn sighup(&self) {
         self.signal(Signal::HUP);
     }
 
     /// Stops the process with SIGTERM, as systemd does, and checks that it ends successfully.
     pub(crate) fn terminate(&self) {
         self.signal(Signal::TERM);
-        let status = self.ended();
+        let status = self.wait_exit();
         assert!(status.success(), "{} was asked to stop and ended with {status}", self.name);
     }
 
     /// Waits until the process ends by itself.
-    pub(crate) fn ended(&self) -> ExitStatus {
+    pub(crate) fn wait_exit(&self) -> ExitStatus {
         let status = wait_until(&format!("{} ends", self.name), || {
             let mut child = self.child.lock().unwrap();
             let child = child.as_mut().unwrap_or_else(|| panic!("{} does not run", self.name));
@@ -149,7 +149,7 @@ impl Node {
             if code == 200 { Ok(false) } else { Err(format!("{reasons:?}")) }
         });
         if has_ended {
-            self.ended();
+            self.wait_exit();
             self.start();
         }
     }
@@ -186,8 +186,8 @@ impl Node {
         Http::new(self.http)
     }
 
-    pub(crate) fn get(&self, path: &str) -> Result<Reply, Failed> {
-        Http::with_timeout(self.http, ASK).get(path)
+    pub(crate) fn get(&self, path: &str) -> Result<Reply, RequestError> {
+        Http::with_timeout(self.http, STATUS_TIMEOUT).get(path)
     }
 
     pub(crate) fn status(&self) -> Result<ClusterStatus, String> {
@@ -206,7 +206,7 @@ impl Node {
     }
 
     /// Waits until the node accepts a request to form or join a cluster.
-    pub(crate) fn wait_waiting(&self) {
+    pub(crate) fn wait_joinable(&self) {
         wait_until(&format!("{} waits", self.name), || {
             let status = self.status()?;
             let waits = status.node.waiting.as_ref().is_some_and(|what| what.contains("waiting for"));
@@ -266,7 +266,7 @@ pub(crate) fn tail(text: &str, lines: usize) -> String {
 }
 
 /// Sends a request such as `PUT /v1/kv/a` with this token. An empty token sends none.
-pub(crate) fn ask(node: &Node, token: &str, line: &str, body: &str) -> Reply {
+pub(crate) fn send_as(node: &Node, token: &str, line: &str, body: &str) -> Reply {
     let (method, path) = line.split_once(' ').unwrap();
     let token = if token.is_empty() { String::new() } else { format!("X-Consul-Token: {token}\r\n") };
     node.client().request_with(method, path, &token, body.as_bytes()).unwrap()

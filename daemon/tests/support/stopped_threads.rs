@@ -31,7 +31,7 @@ impl StoppedThreads {
     /// possibly the one that reports to the service manager. That would end the node as well, but later.
     pub(crate) fn stop(process: i32, threads: Vec<i32>) -> StoppedThreads {
         let (release, released) = mpsc::channel::<()>();
-        let (tell, told) = mpsc::channel();
+        let (tell, reported) = mpsc::channel();
         let tracer = std::thread::spawn(move || {
             for &thread in &threads {
                 ptrace::seize(Pid::from_raw(thread), ptrace::Options::empty()).unwrap();
@@ -41,7 +41,7 @@ impl StoppedThreads {
                     ptrace::interrupt(Pid::from_raw(thread)).unwrap();
                     waitpid(Pid::from_raw(thread), Some(WaitPidFlag::__WALL)).unwrap();
                 }
-                let busy: Vec<i32> = threads.iter().copied().filter(|thread| !waits(process, *thread)).collect();
+                let busy: Vec<i32> = threads.iter().copied().filter(|thread| !is_waiting(process, *thread)).collect();
                 if busy.is_empty() {
                     return Ok(());
                 }
@@ -54,15 +54,15 @@ impl StoppedThreads {
             // The call fails when the other end is dropped.
             assert!(released.recv().is_err());
         });
-        told.recv().expect("the threads can be stopped");
+        reported.recv().expect("the threads can be stopped");
         StoppedThreads { release: Some(release), tracer: Some(tracer) }
     }
 }
 
 /// Returns whether a stopped thread was interrupted while it waited for an event or another thread. A thread that wakes another one is in
 /// the same system call, but holds the lock of their channel.
-fn waits(process: i32, thread: i32) -> bool {
-    const FOR_EVENTS: &[c_long] = &[
+fn is_waiting(process: i32, thread: i32) -> bool {
+    const WAIT_SYSCALLS: &[c_long] = &[
         libc::SYS_epoll_pwait,
         #[cfg(target_arch = "x86_64")]
         libc::SYS_epoll_wait,
@@ -76,7 +76,7 @@ fn waits(process: i32, thread: i32) -> bool {
     let operation = words.nth(1).and_then(|word| c_int::from_str_radix(word.trim_start_matches("0x"), 16).ok());
     let for_another =
         |operation| matches!(operation & libc::FUTEX_CMD_MASK, libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET);
-    FOR_EVENTS.contains(&number) || (number == libc::SYS_futex && operation.is_some_and(for_another))
+    WAIT_SYSCALLS.contains(&number) || (number == libc::SYS_futex && operation.is_some_and(for_another))
 }
 
 impl Drop for StoppedThreads {

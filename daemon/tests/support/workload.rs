@@ -1,8 +1,8 @@
 //! Writers that record the responses to their writes.
 
-use super::http::{Failed, Http, Reply};
+use super::http::{Http, Reply, RequestError};
 use super::node::Node;
-use super::wait::{so, wait_until};
+use super::wait::{ensure, wait_until};
 use konsul_api::kv::KvEntry;
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -24,13 +24,13 @@ pub(crate) enum Outcome {
 
 /// A write. The value is the same as the key.
 #[derive(Debug, Clone)]
-pub(crate) struct Written {
+pub(crate) struct WriteRecord {
     pub(crate) key: String,
     pub(crate) outcome: Outcome,
     pub(crate) sent: Instant,
     /// The time of the response.
-    pub(crate) at: Instant,
-    pub(crate) answer: String,
+    pub(crate) finished: Instant,
+    pub(crate) response: String,
 }
 
 /// Writers that write unique keys through all nodes until they are stopped.
@@ -39,23 +39,23 @@ pub(crate) struct Writers {
     acknowledged: Arc<AtomicU64>,
     /// Number of writes with any other outcome.
     failed: Arc<AtomicU64>,
-    writers: Vec<JoinHandle<Vec<Written>>>,
+    writers: Vec<JoinHandle<Vec<WriteRecord>>>,
 }
 
 /// Shorter than the time for which nodes hold a request without a leader, so that a writer soon tries another node.
-const PATIENCE: Duration = Duration::from_secs(4);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Pause between two requests of a client. A higher rate would not test more, and would slow down parallel tests.
-pub(crate) const PAUSE: Duration = Duration::from_millis(25);
+pub(crate) const REQUEST_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Returns the outcome that a response proves to the writer.
-pub(crate) fn outcome(result: &Result<Reply, Failed>) -> Outcome {
+pub(crate) fn outcome(result: &Result<Reply, RequestError>) -> Outcome {
     match result {
         Ok(reply) if reply.is_true() => Outcome::Acknowledged,
         Ok(reply) if reply.status == 429 || reply.status == 503 => Outcome::Refused,
         Ok(reply) if reply.status == 500 && reply.text() == "No cluster leader" => Outcome::Refused,
-        Ok(_) | Err(Failed::Unanswered(_) | Failed::Broken(_)) => Outcome::Unknown,
-        Err(Failed::NotSent(_)) => Outcome::Refused,
+        Ok(_) | Err(RequestError::Unanswered(_) | RequestError::Broken(_)) => Outcome::Unknown,
+        Err(RequestError::NotSent(_)) => Outcome::Refused,
     }
 }
 
@@ -82,7 +82,7 @@ impl Writers {
         let before = self.acknowledged();
         wait_until(&format!("{more} more acknowledged writes"), || {
             let now = self.acknowledged();
-            so(now >= before + more, format!("{} more", now - before))
+            ensure(now >= before + more, format!("{} more", now - before))
         });
     }
 
@@ -91,11 +91,11 @@ impl Writers {
         let before = self.failed.load(Ordering::Relaxed);
         wait_until(&format!("{more} more writes that fail"), || {
             let now = self.failed.load(Ordering::Relaxed);
-            so(now >= before + more, format!("{} more", now - before))
+            ensure(now >= before + more, format!("{} more", now - before))
         });
     }
 
-    pub(crate) fn finish(mut self) -> Vec<Written> {
+    pub(crate) fn finish(mut self) -> Vec<WriteRecord> {
         self.stop.store(true, Ordering::Relaxed);
         let writers = std::mem::take(&mut self.writers).into_iter();
         writers.flat_map(|writer| writer.join().expect("a writer does not panic")).collect()
@@ -115,8 +115,8 @@ fn write(
     prefix: &str,
     stop: &AtomicBool,
     [acknowledged, failed]: [&AtomicU64; 2],
-) -> Vec<Written> {
-    let mut clients: Vec<Http> = nodes.iter().map(|node| Http::with_timeout(*node, PATIENCE)).collect();
+) -> Vec<WriteRecord> {
+    let mut clients: Vec<Http> = nodes.iter().map(|node| Http::with_timeout(*node, WAIT_TIMEOUT)).collect();
     let mut written = Vec::new();
     let mut at = first % nodes.len();
     for number in 0u64.. {
@@ -127,11 +127,11 @@ fn write(
         let sent = Instant::now();
         let result = clients[at].put(&key, "", key.as_bytes());
         let outcome = outcome(&result);
-        let answer = result.map_or_else(|e| e.to_string(), |reply| reply.to_string());
-        written.push(Written { key, outcome, sent, at: Instant::now(), answer });
+        let response = result.map_or_else(|e| e.to_string(), |reply| reply.to_string());
+        written.push(WriteRecord { key, outcome, sent, finished: Instant::now(), response });
         if outcome == Outcome::Acknowledged {
             acknowledged.fetch_add(1, Ordering::Relaxed);
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(REQUEST_INTERVAL);
         } else {
             failed.fetch_add(1, Ordering::Relaxed);
             at = (at + 1) % nodes.len();
@@ -143,9 +143,9 @@ fn write(
 }
 
 /// Returns the longest period within `from..to` without an acknowledgement.
-pub(crate) fn longest_gap(written: &[Written], from: Instant, to: Instant) -> Duration {
-    let inside = |w: &&Written| w.outcome == Outcome::Acknowledged && w.at >= from && w.at <= to;
-    let mut times: Vec<Instant> = written.iter().filter(inside).map(|w| w.at).collect();
+pub(crate) fn longest_gap(written: &[WriteRecord], from: Instant, to: Instant) -> Duration {
+    let inside = |w: &&WriteRecord| w.outcome == Outcome::Acknowledged && w.finished >= from && w.finished <= to;
+    let mut times: Vec<Instant> = written.iter().filter(inside).map(|w| w.finished).collect();
     times.extend([from, to]);
     times.sort();
     times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
@@ -155,7 +155,7 @@ pub(crate) fn longest_gap(written: &[Written], from: Instant, to: Instant) -> Du
 pub(crate) fn read_all(node: &Node, prefix: &str) -> HashMap<String, Vec<u8>> {
     let reply = wait_until(&format!("{} answers a consistent read", node.name), || {
         let reply = node.client().get(&format!("/v1/kv/{prefix}?recurse&consistent")).map_err(|e| e.to_string())?;
-        so(reply.status == 200 || reply.status == 404, reply.to_string())?;
+        ensure(reply.status == 200 || reply.status == 404, reply.to_string())?;
         Ok(reply)
     });
     if reply.status == 404 {
@@ -167,17 +167,17 @@ pub(crate) fn read_all(node: &Node, prefix: &str) -> HashMap<String, Vec<u8>> {
 
 /// Checks that writes were acknowledged in the order of the log. A write that was sent after the acknowledgement of another one has a
 /// higher index, whichever nodes accepted them. Two nodes that acknowledge at the same time would violate that.
-pub(crate) fn check_order(node: &Node, prefix: &str, written: &[Written]) {
+pub(crate) fn check_order(node: &Node, prefix: &str, written: &[WriteRecord]) {
     let reply = node.client().get(&format!("/v1/kv/{prefix}?recurse&consistent")).unwrap();
     let entries: Vec<KvEntry> = reply.json();
     let index: HashMap<&str, u64> = entries.iter().map(|entry| (entry.key.as_str(), entry.modify_index)).collect();
-    let mut acknowledged: Vec<&Written> = written.iter().filter(|w| w.outcome == Outcome::Acknowledged).collect();
+    let mut acknowledged: Vec<&WriteRecord> = written.iter().filter(|w| w.outcome == Outcome::Acknowledged).collect();
     let mut begun = acknowledged.clone();
-    acknowledged.sort_by_key(|w| w.at);
+    acknowledged.sort_by_key(|w| w.finished);
     begun.sort_by_key(|w| w.sent);
-    let (mut before, mut last) = (acknowledged.into_iter().peekable(), None::<(u64, &Written)>);
+    let (mut before, mut last) = (acknowledged.into_iter().peekable(), None::<(u64, &WriteRecord)>);
     for write in begun {
-        while let Some(earlier) = before.next_if(|earlier| earlier.at < write.sent) {
+        while let Some(earlier) = before.next_if(|earlier| earlier.finished < write.sent) {
             let index = index[earlier.key.as_str()];
             if last.is_none_or(|(highest, _)| highest < index) {
                 last = Some((index, earlier));
@@ -191,19 +191,19 @@ pub(crate) fn check_order(node: &Node, prefix: &str, written: &[Written]) {
 }
 
 /// Checks that every node has all acknowledged writes, and none that was refused.
-pub(crate) fn check_writes(nodes: &[&Node], prefix: &str, written: &[Written]) {
+pub(crate) fn check_writes(nodes: &[&Node], prefix: &str, written: &[WriteRecord]) {
     let count = |outcome| written.iter().filter(|w| w.outcome == outcome).count();
     let (acknowledged, unknown) = (count(Outcome::Acknowledged), count(Outcome::Unknown));
     println!("{acknowledged} writes acknowledged, {unknown} unknown, {} refused", count(Outcome::Refused));
     assert!(acknowledged > 0, "nothing was written");
     for node in nodes {
         let found = read_all(node, prefix);
-        let lost: Vec<&Written> = written
+        let lost: Vec<&WriteRecord> = written
             .iter()
             .filter(|w| w.outcome == Outcome::Acknowledged && found.get(&w.key).is_none_or(|v| v != w.key.as_bytes()))
             .collect();
         assert!(lost.is_empty(), "{} lost {} acknowledged writes, such as {:?}", node.name, lost.len(), lost[0]);
-        let undead: Vec<&Written> =
+        let undead: Vec<&WriteRecord> =
             written.iter().filter(|w| w.outcome == Outcome::Refused && found.contains_key(&w.key)).collect();
         assert!(undead.is_empty(), "{} holds {} refused writes, such as {:?}", node.name, undead.len(), undead[0]);
     }

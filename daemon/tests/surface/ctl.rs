@@ -19,18 +19,18 @@ use std::process::{Command, Output, Stdio};
 /// Runs konsulctl in a separate directory, and records its command lines.
 struct Ctl {
     dir: tempfile::TempDir,
-    asked: RefCell<Vec<String>>,
+    commands: RefCell<Vec<String>>,
     /// The access token for the servers. Empty if there is none.
     token: RefCell<String>,
 }
 
 impl Ctl {
     fn new() -> Ctl {
-        Ctl { dir: tempfile::tempdir().unwrap(), asked: RefCell::default(), token: RefCell::default() }
+        Ctl { dir: tempfile::tempdir().unwrap(), commands: RefCell::default(), token: RefCell::default() }
     }
 
     fn command(&self, node: SocketAddr, line: &str) -> Command {
-        self.asked.borrow_mut().push(line.to_owned());
+        self.commands.borrow_mut().push(line.to_owned());
         let mut command = Command::new(konsulctl());
         command.env("KONSUL_HTTP_ADDR", format!("http://{node}")).current_dir(self.dir.path());
         command.env("KONSUL_HTTP_TOKEN", self.token.borrow().as_str());
@@ -44,7 +44,7 @@ impl Ctl {
 
     /// Returns the output of a command, which must succeed.
     #[track_caller]
-    fn done(&self, node: SocketAddr, line: &str) -> String {
+    fn run_ok(&self, node: SocketAddr, line: &str) -> String {
         let output = self.run(node, line);
         let (out, err) = (text(&output.stdout), text(&output.stderr));
         assert_eq!(output.status.code(), Some(0), "konsulctl {line}\nstdout: {out}\nstderr: {err}");
@@ -53,12 +53,12 @@ impl Ctl {
 
     #[track_caller]
     fn json(&self, node: SocketAddr, line: &str) -> Value {
-        serde_json::from_str(&self.done(node, &format!("{line} --json"))).unwrap()
+        serde_json::from_str(&self.run_ok(node, &format!("{line} --json"))).unwrap()
     }
 
     /// Returns the error message of a command, which must fail with code 1.
     #[track_caller]
-    fn failed(&self, node: SocketAddr, line: &str) -> String {
+    fn run_failing(&self, node: SocketAddr, line: &str) -> String {
         let output = self.run(node, line);
         let (out, err) = (text(&output.stdout), text(&output.stderr));
         assert_eq!(output.status.code(), Some(1), "konsulctl {line}\nstdout: {out}\nstderr: {err}");
@@ -90,7 +90,7 @@ fn count(listed: &str) -> usize {
 
 /// Routes for programs: for the web page, for registration and discovery by Consul's clients and Prometheus, for signed tokens and their keys, and for
 /// agents. konsulctl has its own commands for users, which use some of these routes.
-const OF_PROGRAMS: [&str; 14] = [
+const APPLICATION_ROUTES: [&str; 14] = [
     "/.well-known/",
     "/v1/acl/list",
     "/v1/agent/",
@@ -110,7 +110,7 @@ const OF_PROGRAMS: [&str; 14] = [
 
 /// Returns whether a route is only another spelling of an operation, or is meant for programs.
 fn needs_no_command(route: &Route) -> bool {
-    let is_for_clients = OF_PROGRAMS.iter().any(|family| route.template().starts_with(family));
+    let is_for_clients = APPLICATION_ROUTES.iter().any(|family| route.template().starts_with(family));
     let by_put = |other: &Route| other.method == Method::Put && other.template() == route.template();
     let is_greeting = route.template() == "/";
     // In these routes, POST creates an object and PUT changes it.
@@ -127,53 +127,53 @@ fn konsulctl_reaches_every_operation_of_the_route_table_and_claims_no_other() {
 }
 
 fn keys(ctl: &Ctl, node: SocketAddr) {
-    ctl.done(node, "kv put app/color blue --flags 42");
-    assert_eq!(ctl.done(node, "kv get app/color"), "blue\n");
-    assert_eq!(ctl.done(node, "kv get app/color --raw --consistent"), "blue");
+    ctl.run_ok(node, "kv put app/color blue --flags 42");
+    assert_eq!(ctl.run_ok(node, "kv get app/color"), "blue\n");
+    assert_eq!(ctl.run_ok(node, "kv get app/color --raw --consistent"), "blue");
     let entry = ctl.json(node, "kv get app/color");
     assert_eq!((&entry["Value"], &entry["Flags"]), (&"Ymx1ZQ==".into(), &42.into()));
     let index = entry["ModifyIndex"].as_u64().unwrap();
-    ctl.done(node, &format!("kv cas app/color green --index {index}"));
-    ctl.failed(node, &format!("kv cas app/color red --index {index}"));
-    assert_eq!(ctl.done(node, "kv get app/color"), "green\n");
-    ctl.done(node, "kv cas app/size 10 --index 0");
-    assert_eq!(ctl.done(node, "kv list app/"), "app/color\napp/size\n");
-    assert_eq!(ctl.done(node, "kv list --separator /"), "app/\n");
-    ctl.done(node, "kv delete app/size");
-    assert!(ctl.failed(node, "kv get app/size").contains("no such key: app/size"));
-    ctl.done(node, "kv delete app/ --recurse");
-    assert_eq!(ctl.done(node, "kv list"), "");
+    ctl.run_ok(node, &format!("kv cas app/color green --index {index}"));
+    ctl.run_failing(node, &format!("kv cas app/color red --index {index}"));
+    assert_eq!(ctl.run_ok(node, "kv get app/color"), "green\n");
+    ctl.run_ok(node, "kv cas app/size 10 --index 0");
+    assert_eq!(ctl.run_ok(node, "kv list app/"), "app/color\napp/size\n");
+    assert_eq!(ctl.run_ok(node, "kv list --separator /"), "app/\n");
+    ctl.run_ok(node, "kv delete app/size");
+    assert!(ctl.run_failing(node, "kv get app/size").contains("no such key: app/size"));
+    ctl.run_ok(node, "kv delete app/ --recurse");
+    assert_eq!(ctl.run_ok(node, "kv list"), "");
 }
 
-fn several_at_once(ctl: &Ctl, node: SocketAddr) {
+fn multi_key_commands(ctl: &Ctl, node: SocketAddr) {
     let set = r#"[{"KV":{"Verb":"set","Key":"t/a","Value":"MQ=="}},{"KV":{"Verb":"get","Key":"t/a"}}]"#;
     let (code, out) = ctl.with_stdin(node, "txn -", set);
     assert_eq!(code, Some(0));
     assert!(out.contains("t/a"), "{out}");
     let check = r#"[{"KV":{"Verb":"check-not-exists","Key":"t/a"}},{"KV":{"Verb":"set","Key":"t/b","Value":"MQ=="}}]"#;
     assert_eq!(ctl.with_stdin(node, "txn -", check).0, Some(1));
-    ctl.failed(node, "kv get t/b");
+    ctl.run_failing(node, "kv get t/b");
     let batch = r#"{"ops":[{"op":"set","key":"t/c","value":"MQ=="},{"op":"delete","key":"t/a"}]}"#;
     let (code, out) = ctl.with_stdin(node, "batch -", batch);
     assert_eq!(code, Some(0));
     assert!(out.starts_with("2 of 2 operations applied"), "{out}");
-    assert_eq!(ctl.done(node, "kv list t/"), "t/c\n");
+    assert_eq!(ctl.run_ok(node, "kv list t/"), "t/c\n");
     let stale =
         r#"{"atomic":true,"ops":[{"op":"cas","key":"t/c","value":"Mg==","index":1},{"op":"delete","key":"t/c"}]}"#;
     assert_eq!(ctl.with_stdin(node, "batch -", stale).0, Some(1));
-    assert_eq!(ctl.done(node, "kv get t/c"), "1\n");
+    assert_eq!(ctl.run_ok(node, "kv get t/c"), "1\n");
 }
 
 fn watch(ctl: &Ctl, cluster: &Cluster) {
     let (follower, leader) = (cluster.nodes[cluster.followers()[0]].http, cluster.nodes[cluster.leader()].http);
-    ctl.done(leader, "kv put w/key before");
+    ctl.run_ok(leader, "kv put w/key before");
     let mut command = ctl.command(follower, "kv watch --prefix w/ --once --json");
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut line = || -> Value { serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap() };
     let first = line();
     assert_eq!((&first["event"], &first["key"]), (&"present".into(), &"w/key".into()));
-    ctl.done(leader, "kv put w/key after");
+    ctl.run_ok(leader, "kv put w/key after");
     let second = line();
     assert_eq!((&second["event"], &second["value"]), (&"set".into(), &"YWZ0ZXI=".into()));
     assert!(second["index"].as_u64() > first["index"].as_u64());
@@ -184,13 +184,13 @@ fn export_and_import(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
     let lines: String =
         (0..1500).map(|n| format!("{{\"key\":\"i/{n:04}\",\"value\":\"dg==\",\"flags\":{n}}}\n")).collect();
     std::fs::write(ctl.dir.path().join("in.ndjson"), lines).unwrap();
-    ctl.done(node, "kv import in.ndjson --batch 100");
-    assert_eq!(count(&ctl.done(node, "kv list i/")), 1500);
+    ctl.run_ok(node, "kv import in.ndjson --batch 100");
+    assert_eq!(count(&ctl.run_ok(node, "kv list i/")), 1500);
     cluster.assert_digests_equal();
-    ctl.done(node, "kv export i/ --output out.ndjson");
-    ctl.done(node, "kv delete i/ --recurse");
-    ctl.done(node, "kv import out.ndjson --prefix copy/");
-    ctl.done(node, "kv export copy/ -o again.ndjson");
+    ctl.run_ok(node, "kv export i/ --output out.ndjson");
+    ctl.run_ok(node, "kv delete i/ --recurse");
+    ctl.run_ok(node, "kv import out.ndjson --prefix copy/");
+    ctl.run_ok(node, "kv export copy/ -o again.ndjson");
     assert_eq!(ctl.file("again.ndjson").replace("copy/", ""), ctl.file("out.ndjson"));
     assert_eq!(ctl.json(node, "kv get copy/i/0007")["Flags"], 7);
     cluster.assert_digests_equal();
@@ -199,21 +199,21 @@ fn export_and_import(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
 fn backups(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
     let saved = ctl.json(node, "snapshot save --format consul backup.snap");
     assert_eq!(saved, ctl.json(node, "snapshot inspect backup.snap"));
-    let before = ctl.done(node, "kv export");
+    let before = ctl.run_ok(node, "kv export");
     assert!(count(&before) >= 1500);
-    ctl.done(node, "kv put after/backup 1");
-    ctl.done(node, "snapshot follow --to followed --once");
-    ctl.done(node, "kv delete copy/ --recurse");
+    ctl.run_ok(node, "kv put after/backup 1");
+    ctl.run_ok(node, "snapshot follow --to followed --once");
+    ctl.run_ok(node, "kv delete copy/ --recurse");
     assert_eq!(ctl.run(node, "snapshot restore backup.snap").status.code(), Some(2), "the restore was not confirmed");
-    ctl.done(node, "kv get after/backup");
-    ctl.done(node, "snapshot restore backup.snap --yes");
-    assert_eq!(ctl.done(node, "kv export"), before);
+    ctl.run_ok(node, "kv get after/backup");
+    ctl.run_ok(node, "snapshot restore backup.snap --yes");
+    assert_eq!(ctl.run_ok(node, "kv export"), before);
     cluster.assert_digests_equal();
     std::fs::write(ctl.dir.path().join("bad.snap"), "no backup").unwrap();
     for line in ["snapshot inspect bad.snap", "snapshot restore bad.snap --yes"] {
         assert_eq!(ctl.run(node, line).status.code(), Some(4), "{line}");
     }
-    assert_eq!(ctl.done(node, "kv export"), before);
+    assert_eq!(ctl.run_ok(node, "kv export"), before);
 }
 
 fn archives(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
@@ -230,7 +230,7 @@ fn archives(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
     std::fs::write(ctl.dir.path().join("none.kbs"), "no backup").unwrap();
     assert_eq!(ctl.run(node, "snapshot verify --report none.kbs").status.code(), Some(4));
     assert_eq!(ctl.json(node, "snapshot status"), status, "a failure is counted, and changes nothing else");
-    let metrics = ctl.done(node, "metrics");
+    let metrics = ctl.run_ok(node, "metrics");
     let failures = |kind: &str, count: &str| {
         let is_it = |line: &str| line.starts_with("konsul_backup_failures_total{") && line.contains(kind);
         metrics.lines().any(|line| is_it(line) && line.ends_with(count))
@@ -247,19 +247,19 @@ fn archives(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
         (&saved["index"], &saved["digest"]),
         "nothing was written between"
     );
-    let before = ctl.done(node, "kv export");
-    ctl.done(node, "kv put after/archive 1");
+    let before = ctl.run_ok(node, "kv export");
+    ctl.run_ok(node, "kv put after/archive 1");
     assert_eq!(ctl.run(node, "snapshot restore backup.kbs").status.code(), Some(2), "the restore was not confirmed");
     let would = ctl.json(node, "snapshot restore backup.kbs --dry-run");
     assert_eq!((&would["dry_run"], &would["keys"]), (&true.into(), &saved["keys"]));
-    ctl.done(node, "kv get after/archive");
+    ctl.run_ok(node, "kv get after/archive");
     let restored = ctl.json(node, "cluster snapshot restore --file backup.kbs --yes");
     assert_eq!((&restored["keys"], &restored["dry_run"]), (&saved["keys"], &false.into()));
     assert!(restored["index"].as_u64().unwrap() > saved["index"].as_u64().unwrap());
-    assert_eq!(ctl.done(node, "kv export"), before);
+    assert_eq!(ctl.run_ok(node, "kv export"), before);
     cluster.assert_digests_equal();
     damaged_archives(ctl, node);
-    assert_eq!(ctl.done(node, "kv export"), before);
+    assert_eq!(ctl.run_ok(node, "kv export"), before);
 }
 
 fn damaged_archives(ctl: &Ctl, node: SocketAddr) {
@@ -277,10 +277,10 @@ fn damaged_archives(ctl: &Ctl, node: SocketAddr) {
     }
 }
 
-fn the_shelf(ctl: &Ctl, node: SocketAddr) {
+fn backup_destination(ctl: &Ctl, node: SocketAddr) {
     let mut files = Vec::new();
     for round in 0..3 {
-        ctl.done(node, &format!("kv put retention/{round} 1"));
+        ctl.run_ok(node, &format!("kv put retention/{round} 1"));
         files.push(ctl.json(node, "snapshot save --to retention")["file"].as_str().unwrap().to_owned());
     }
     let listed = |line: &str| -> Vec<String> {
@@ -294,15 +294,15 @@ fn the_shelf(ctl: &Ctl, node: SocketAddr) {
     let kept: Vec<bool> = planned.as_array().unwrap().iter().map(|row| row["kept"].as_bool().unwrap()).collect();
     assert_eq!(kept, [true, false, false]);
     assert_eq!(listed("snapshot list retention"), files);
-    ctl.done(node, "snapshot prune retention --keep-last 1");
+    ctl.run_ok(node, "snapshot prune retention --keep-last 1");
     assert_eq!(listed("snapshot list retention"), files[..1]);
 }
 
-fn about_the_cluster(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
+fn cluster_commands(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
     let leader = &cluster.nodes[cluster.leader()].name;
     let status = ctl.json(node, "cluster status");
     assert_eq!((&status["leader"]["name"], status["members"].as_array().unwrap().len()), (&leader.as_str().into(), 3));
-    let words = ctl.done(node, "cluster status");
+    let words = ctl.run_ok(node, "cluster status");
     assert!(words.contains("Quorum") && words.contains("2 of 3 voters"), "{words}");
     assert_eq!(ctl.json(node, "cluster leader")["name"], leader.as_str());
     assert_eq!(ctl.json(node, "cluster peers").as_array().unwrap().len(), 3);
@@ -312,27 +312,27 @@ fn about_the_cluster(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
     assert_eq!(digest["digest"].as_str().unwrap().len(), 64);
     let snapshot = ctl.json(node, "cluster snapshot");
     assert!(snapshot["index"].as_u64() >= Some(index));
-    let address = ctl.done(node, "status leader");
-    assert!(ctl.done(node, "status peers").lines().any(|peer| peer == address.trim_end()), "{address}");
-    assert_eq!(count(&ctl.done(node, "status peers")), 3);
+    let address = ctl.run_ok(node, "status leader");
+    assert!(ctl.run_ok(node, "status peers").lines().any(|peer| peer == address.trim_end()), "{address}");
+    assert_eq!(count(&ctl.run_ok(node, "status peers")), 3);
 }
 
 /// The certificates of this cluster come from files, so it has no CA and issues no join tokens.
 fn tokens_and_audit(ctl: &Ctl, node: SocketAddr) {
-    let why = ctl.failed(node, "cluster generate-token --ttl 24h --uses 2 --role learner");
+    let why = ctl.run_failing(node, "cluster generate-token --ttl 24h --uses 2 --role learner");
     assert!(why.contains("no certificate authority of its own"), "{why}");
-    assert!(ctl.failed(node, "cluster generate-token --ttl 30s").contains("a token lasts from 1m to 720h"));
-    let token = ctl.done(node, "cluster generate-token --bootstrap --nodes 3");
+    assert!(ctl.run_failing(node, "cluster generate-token --ttl 30s").contains("a token lasts from 1m to 720h"));
+    let token = ctl.run_ok(node, "cluster generate-token --bootstrap --nodes 3");
     assert!(token.starts_with("konsul-bootstrap-v1."));
     // A member can neither form another cluster nor join one.
     for command in ["cluster init".to_owned(), format!("cluster join {}", token.trim())] {
-        let why = ctl.failed(node, &command);
+        let why = ctl.run_failing(node, &command);
         assert!(why.contains("already"), "{command}: {why}");
     }
     assert_eq!(ctl.json(node, "cluster tokens"), serde_json::json!([]));
-    assert!(ctl.failed(node, "cluster revoke-token abcdefg2").contains("the token abcdefg2 does not exist"));
+    assert!(ctl.run_failing(node, "cluster revoke-token abcdefg2").contains("the token abcdefg2 does not exist"));
     for command in ["ca status", "ca rotate"] {
-        let why = ctl.failed(node, command);
+        let why = ctl.run_failing(node, command);
         assert!(why.contains("no certificate authority of its own"), "{command}: {why}");
     }
     // The first events: the cluster was formed, and two nodes joined and got their votes.
@@ -348,14 +348,14 @@ fn tokens_and_audit(ctl: &Ctl, node: SocketAddr) {
     assert_eq!((of("join"), of("member.promote")), (2, 2), "{rows:?}");
 }
 
-fn about_the_node(ctl: &Ctl, node: SocketAddr, name: &str) {
-    assert_eq!(ctl.done(node, "health"), "live\nready\n");
-    assert_eq!(ctl.done(node, "health --live"), "live\n");
-    assert_eq!(ctl.done(node, "health --ready"), "ready\n");
-    assert!(ctl.done(node, "metrics").contains("konsul_raft_is_leader{"));
+fn node_commands(ctl: &Ctl, node: SocketAddr, name: &str) {
+    assert_eq!(ctl.run_ok(node, "health"), "live\nready\n");
+    assert_eq!(ctl.run_ok(node, "health --live"), "live\n");
+    assert_eq!(ctl.run_ok(node, "health --ready"), "ready\n");
+    assert!(ctl.run_ok(node, "metrics").contains("konsul_raft_is_leader{"));
     assert_eq!(ctl.json(node, "agent self")["Config"]["NodeName"], name);
-    assert!(ctl.done(node, "ui").contains("ssh -L"), "the page is served");
-    let document: Value = serde_json::from_str(&ctl.done(node, "openapi")).unwrap();
+    assert!(ctl.run_ok(node, "ui").contains("ssh -L"), "the page is served");
+    let document: Value = serde_json::from_str(&ctl.run_ok(node, "openapi")).unwrap();
     for route in &ROUTES {
         let operation = &document["paths"][route.template()][route.method.name().to_ascii_lowercase()];
         assert!(operation.is_object(), "{} {} is not in the document", route.method.name(), route.template());
@@ -366,15 +366,15 @@ fn leadership(ctl: &Ctl, cluster: &Cluster) {
     let (from, to) = (cluster.leader(), cluster.followers()[0]);
     let name = &cluster.nodes[to].name;
     // The request goes to the third node, which is neither the old nor the new leader.
-    let asked = cluster.nodes[3 - from - to].http;
-    let moved = ctl.json(asked, &format!("cluster transfer-leadership --to {name}"));
+    let requested = cluster.nodes[3 - from - to].http;
+    let moved = ctl.json(requested, &format!("cluster transfer-leadership --to {name}"));
     assert_eq!(moved["to"]["name"], name.as_str());
     wait_until("it leads", || {
         let now = cluster.leader();
         if now == to { Ok(()) } else { Err(format!("node {now} leads")) }
     });
-    ctl.failed(asked, "cluster transfer-leadership --to n9");
-    ctl.done(asked, "cluster transfer-leadership");
+    ctl.run_failing(requested, "cluster transfer-leadership --to n9");
+    ctl.run_ok(requested, "cluster transfer-leadership");
     wait_until("another one leads", || {
         let now = cluster.leader();
         if now == to { Err(format!("node {now} leads")) } else { Ok(()) }
@@ -390,25 +390,25 @@ fn states_and_versions(ctl: &Ctl, node: SocketAddr) {
         members.len() == 3 && members.iter().all(|it| it["digest"] == *agreed && it["fenced"] == false),
         "{compared}"
     );
-    assert!(ctl.done(node, "cluster compare").contains("All 3 hold the same state"));
+    assert!(ctl.run_ok(node, "cluster compare").contains("All 3 hold the same state"));
     let status = ctl.json(node, "upgrade status");
     assert!(status["cluster_version"] == status["newest"] && status["blocked"] == serde_json::json!([]), "{status}");
-    assert!(ctl.done(node, "upgrade status").contains("nothing"));
+    assert!(ctl.run_ok(node, "upgrade status").contains("nothing"));
     let finalized = ctl.json(node, "upgrade finalize");
     assert_eq!(finalized["from"], finalized["to"]);
-    assert!(ctl.done(node, "cluster can-restart --wait 20s").starts_with("yes"));
+    assert!(ctl.run_ok(node, "cluster can-restart --wait 20s").starts_with("yes"));
 }
 
 fn locks(ctl: &Ctl, node: SocketAddr) {
-    ctl.done(node, "lock jobs/backup -- true");
-    assert_eq!(ctl.done(node, "sessions list"), "no sessions\n");
-    assert!(ctl.failed(node, "sessions end 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d").contains("no such session"));
-    ctl.done(node, "kv delete jobs/backup");
+    ctl.run_ok(node, "lock jobs/backup -- true");
+    assert_eq!(ctl.run_ok(node, "sessions list"), "no sessions\n");
+    assert!(ctl.run_failing(node, "sessions end 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d").contains("no such session"));
+    ctl.run_ok(node, "kv delete jobs/backup");
 }
 
 fn discovery(ctl: &Ctl, node: SocketAddr, name: &str) {
-    assert!(ctl.done(node, "services").contains("consul"));
-    assert!(ctl.done(node, "nodes").contains(name));
+    assert!(ctl.run_ok(node, "services").contains("consul"));
+    assert!(ctl.run_ok(node, "nodes").contains(name));
 }
 
 fn autopilot(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
@@ -416,10 +416,10 @@ fn autopilot(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
     let set = ctl.json(node, "autopilot set --server-stabilization-time 7s --dead-server-threshold 2m --min-quorum 1");
     assert_eq!((&set["ServerStabilizationTime"], &set["DeadServerThreshold"]), (&"7s".into(), &"2m0s".into()));
     // Settings that the command does not name remain unchanged.
-    ctl.done(node, "autopilot set --max-trailing-logs 500");
-    let words = ctl.done(node, "autopilot get");
+    ctl.run_ok(node, "autopilot set --max-trailing-logs 500");
+    let words = ctl.run_ok(node, "autopilot get");
     assert!(words.contains("500") && words.contains("2m0s") && words.contains("7s"), "{words}");
-    assert!(ctl.failed(node, "autopilot set --dead-server-threshold 1s").contains("at least 2s"));
+    assert!(ctl.run_failing(node, "autopilot set --dead-server-threshold 1s").contains("at least 2s"));
     assert_eq!(ctl.run(node, "autopilot set").status.code(), Some(2));
     let leader = &cluster.nodes[cluster.leader()].name;
     // The leader is new, and has to hear from every server first.
@@ -429,36 +429,36 @@ fn autopilot(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
     });
     let health: Value = serde_json::from_slice(&health).unwrap();
     assert_eq!((&health["Healthy"], &health["FailureTolerance"]), (&true.into(), &1.into()));
-    let words = ctl.done(node, "autopilot health");
+    let words = ctl.run_ok(node, "autopilot health");
     assert!(words.contains("alive") && words.contains(leader), "{words}");
     let state = ctl.json(node, "autopilot state");
     assert_eq!(state["Servers"][state["Leader"].as_str().unwrap()]["Name"], leader.as_str());
     assert_eq!(state["Voters"].as_array().unwrap().len(), 3);
-    assert!(ctl.done(node, "autopilot state").contains("voter"));
+    assert!(ctl.run_ok(node, "autopilot state").contains("voter"));
 }
 
-fn consuls_words_for_members(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
+fn consul_member_commands(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
     let raft = ctl.json(node, "operator raft list-peers");
     let servers = raft["Servers"].as_array().unwrap();
     assert_eq!(servers.len(), 3);
-    assert_eq!(count(&ctl.done(node, "operator raft list-peers")), 4, "a header and a line each");
+    assert_eq!(count(&ctl.run_ok(node, "operator raft list-peers")), 4, "a header and a line each");
     let (before, target) = (cluster.leader(), servers.iter().find(|server| server["Leader"] == false).unwrap());
     let (id, name) = (target["ID"].as_str().unwrap(), target["Node"].as_str().unwrap());
-    ctl.done(node, &format!("operator raft transfer-leader --id {id}"));
+    ctl.run_ok(node, &format!("operator raft transfer-leader --id {id}"));
     wait_until("it leads", || {
         let now = cluster.leader();
         if cluster.nodes[now].name == name { Ok(()) } else { Err(format!("node {now} leads, {before} did")) }
     });
-    assert!(ctl.failed(node, "operator raft transfer-leader --id nobody").contains("was not found"));
+    assert!(ctl.run_failing(node, "operator raft transfer-leader --id nobody").contains("was not found"));
     // This command has the same safety checks as `cluster remove`.
-    assert!(ctl.failed(node, &format!("operator raft remove-peer --id {id}")).contains("none of them could fail"));
-    assert!(ctl.failed(node, "operator raft remove-peer --address 1.2.3.4:1").contains("was not found"));
+    assert!(ctl.run_failing(node, &format!("operator raft remove-peer --id {id}")).contains("none of them could fail"));
+    assert!(ctl.run_failing(node, "operator raft remove-peer --address 1.2.3.4:1").contains("was not found"));
     assert_eq!(ctl.run(node, "operator raft remove-peer").status.code(), Some(2));
 }
 
 /// The certificates of these nodes come from files, so their cluster cannot encrypt private keys.
 fn identities(ctl: &Ctl, node: SocketAddr) {
-    let refused = ctl.failed(node, "tenant create acme --issuer https://id.example.net/t/acme");
+    let refused = ctl.run_failing(node, "tenant create acme --issuer https://id.example.net/t/acme");
     assert!(refused.contains("its own certificate authority"), "{refused}");
     assert_eq!(ctl.json(node, "tenant list"), serde_json::json!([]));
     let client = "--tenant acme";
@@ -474,7 +474,7 @@ fn identities(ctl: &Ctl, node: SocketAddr) {
         format!("client secret web {client}"),
         format!("client delete web {client}"),
     ] {
-        assert!(ctl.failed(node, &line).contains("the tenant \"acme\" does not exist"), "{line}");
+        assert!(ctl.run_failing(node, &line).contains("the tenant \"acme\" does not exist"), "{line}");
     }
 }
 
@@ -482,26 +482,26 @@ fn identities(ctl: &Ctl, node: SocketAddr) {
 fn membership(ctl: &Ctl, cluster: &Cluster) {
     let [first, second] = cluster.followers()[..] else { panic!("three nodes have two followers") };
     let (leader, first, second) = (&cluster.nodes[cluster.leader()], &cluster.nodes[first], &cluster.nodes[second]);
-    assert!(ctl.failed(leader.http, &format!("cluster demote {}", first.name)).contains("--force"));
+    assert!(ctl.run_failing(leader.http, &format!("cluster demote {}", first.name)).contains("--force"));
     let demoted = ctl.json(leader.http, &format!("cluster demote {} --force", first.name));
     assert_eq!((&demoted["voters"], &demoted["failure_tolerance"]), (&2.into(), &0.into()));
-    let words = ctl.done(second.http, &format!("cluster promote {}", first.name));
+    let words = ctl.run_ok(second.http, &format!("cluster promote {}", first.name));
     assert!(words.contains("votes") && words.contains("3 voters, of which 1 may fail"), "{words}");
-    assert!(ctl.failed(leader.http, "cluster remove n9").contains("no member"));
-    assert!(ctl.failed(second.http, "cluster leave").contains("--force"));
-    let words = ctl.done(leader.http, &format!("cluster remove {} --force", first.name));
+    assert!(ctl.run_failing(leader.http, "cluster remove n9").contains("no member"));
+    assert!(ctl.run_failing(second.http, "cluster leave").contains("--force"));
+    let words = ctl.run_ok(leader.http, &format!("cluster remove {} --force", first.name));
     assert!(words.contains("was removed from the cluster; 2 voters"), "{words}");
-    assert_eq!(first.ended().code(), Some(3));
+    assert_eq!(first.wait_exit().code(), Some(3));
     let left = ctl.json(second.http, "cluster leave");
     assert_eq!((&left["name"], &left["voters"]), (&second.name.as_str().into(), &1.into()));
-    assert_eq!(second.ended().code(), Some(3));
-    assert!(ctl.failed(leader.http, "cluster leave --force").contains("the only voter"));
+    assert_eq!(second.wait_exit().code(), Some(3));
+    assert!(ctl.run_failing(leader.http, "cluster leave --force").contains("the only voter"));
     assert_eq!(ctl.json(leader.http, "cluster peers").as_array().unwrap().len(), 1);
     assert!(leader.client().put("last", "", b"key").unwrap().is_true());
     assert!(leader.client().request("DELETE", "/v1/kv/?recurse", b"").unwrap().is_true());
     // Audit rows are written with a short delay.
     wait_until("all of it is in the audit", || {
-        let audit = ctl.done(leader.http, "audit --limit 1000");
+        let audit = ctl.run_ok(leader.http, "audit --limit 1000");
         let members = ["member.demote", "member.promote", "member.remove", "member.leave", "leader.transfer"];
         let others =
             ["autopilot.set", "kv.restore", "kv.delete", "the keys under \"app/\": about 1", "all keys: about"];
@@ -515,28 +515,28 @@ fn every_command_works_on_a_follower() {
     let ctl = Ctl::new();
     let follower = &cluster.nodes[cluster.followers()[0]];
     keys(&ctl, follower.http);
-    several_at_once(&ctl, follower.http);
+    multi_key_commands(&ctl, follower.http);
     locks(&ctl, follower.http);
     discovery(&ctl, follower.http, &follower.name);
     watch(&ctl, &cluster);
     export_and_import(&ctl, &cluster, follower.http);
     backups(&ctl, &cluster, follower.http);
     archives(&ctl, &cluster, follower.http);
-    the_shelf(&ctl, follower.http);
-    about_the_cluster(&ctl, &cluster, follower.http);
+    backup_destination(&ctl, follower.http);
+    cluster_commands(&ctl, &cluster, follower.http);
     tokens_and_audit(&ctl, follower.http);
-    about_the_node(&ctl, follower.http, &follower.name);
+    node_commands(&ctl, follower.http, &follower.name);
     states_and_versions(&ctl, follower.http);
     leadership(&ctl, &cluster);
     autopilot(&ctl, &cluster, follower.http);
-    consuls_words_for_members(&ctl, &cluster, follower.http);
+    consul_member_commands(&ctl, &cluster, follower.http);
     membership(&ctl, &cluster);
-    access::control(&ctl, follower.http, &format!("--server unix://{}/admin.sock", follower.data_dir.display()));
+    access::acl_commands(&ctl, follower.http, &format!("--server unix://{}/admin.sock", follower.data_dir.display()));
     identities(&ctl, follower.http);
-    let asked = ctl.asked.borrow();
+    let requested = ctl.commands.borrow();
     // The tests of the cluster try `notify` with receivers.
     for (method, path, command) in COVERAGE.iter().filter(|(_, _, command)| *command != "notify") {
-        let was_asked = asked.iter().any(|line| line == command || line.starts_with(&format!("{command} ")));
+        let was_asked = requested.iter().any(|line| line == command || line.starts_with(&format!("{command} ")));
         assert!(was_asked, "`konsulctl {command}`, which reaches {method} {path}, was not tried");
     }
 }
@@ -547,9 +547,9 @@ fn an_unreachable_server_is_named_and_the_next_one_is_asked() {
     let ctl = Ctl::new();
     let (gone, rest) = (&cluster.nodes[cluster.followers()[0]], &cluster.nodes[cluster.leader()]);
     gone.kill9();
-    let why = ctl.failed(gone.http, "kv get a");
+    let why = ctl.run_failing(gone.http, "kv get a");
     assert!(why.contains(&gone.http.to_string()), "{why}");
     let line = format!("--server http://{},http://{} kv put a b", gone.http, rest.http);
-    ctl.done(gone.http, &line);
-    assert_eq!(ctl.done(rest.http, "kv get a"), "b\n");
+    ctl.run_ok(gone.http, &line);
+    assert_eq!(ctl.run_ok(rest.http, "kv get a"), "b\n");
 }

@@ -1,6 +1,6 @@
 //! Reads of keys are served without the HTTP library. Clients notice only the higher speed.
 
-use crate::client::{self, Address, Answer, Request};
+use crate::client::{self, Address, RawResponse, Request};
 use crate::support::{Node, wait_until};
 use crate::three_voters;
 use serde_json::{Value, json};
@@ -10,25 +10,25 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// Longer than any request takes.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Connection {
-    from: BufReader<TcpStream>,
+    reader: BufReader<TcpStream>,
 }
 
 impl Connection {
-    fn to(node: SocketAddr) -> Connection {
+    fn connect(node: SocketAddr) -> Connection {
         let stream = TcpStream::connect(node).unwrap();
-        stream.set_read_timeout(Some(SILENCE_MAX)).unwrap();
-        Connection { from: BufReader::new(stream) }
+        stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
+        Connection { reader: BufReader::new(stream) }
     }
 
     fn send(&mut self, text: &str) {
-        self.from.get_mut().write_all(text.as_bytes()).unwrap();
+        self.reader.get_mut().write_all(text.as_bytes()).unwrap();
     }
 
-    fn answer(&mut self) -> Answer {
-        client::receive(&mut self.from, false).unwrap()
+    fn response(&mut self) -> RawResponse {
+        client::receive(&mut self.reader, false).unwrap()
     }
 }
 
@@ -49,15 +49,15 @@ fn wait_for_waiters(node: &Node, wanted: u32) {
 
 /// Returns the parts of a response that must be the same for both implementations: everything except the time, and whether the connection
 /// stays open.
-fn essence(answer: Answer) -> (u16, Vec<(String, String)>, Vec<u8>) {
-    let mut headers = answer.headers;
+fn comparable_parts(response: RawResponse) -> (u16, Vec<(String, String)>, Vec<u8>) {
+    let mut headers = response.headers;
     headers.retain(|(name, _)| !matches!(name.as_str(), "Date" | "Connection" | "X-Consul-Lastcontact"));
     headers.sort();
-    (answer.status, headers, answer.body)
+    (response.status, headers, response.body)
 }
 
 #[test]
-fn reads_are_answered_alike_with_and_without_the_library() {
+fn the_direct_path_and_hyper_return_equal_responses() {
     let cluster = three_voters("");
     let node = &cluster.nodes[cluster.leader()];
     let large = "v".repeat(100_000);
@@ -93,7 +93,7 @@ fn reads_are_answered_alike_with_and_without_the_library() {
             };
             let (direct, library) = (ask(false).unwrap(), ask(true).unwrap());
             assert!(direct.header("Date").is_some(), "{path}");
-            assert_eq!(essence(direct), essence(library), "{path}");
+            assert_eq!(comparable_parts(direct), comparable_parts(library), "{path}");
         }
     }
 }
@@ -101,17 +101,17 @@ fn reads_are_answered_alike_with_and_without_the_library() {
 #[test]
 fn one_connection_reads_writes_and_reads_and_everything_is_answered_in_its_order() {
     let cluster = three_voters("");
-    let mut connection = Connection::to(cluster.nodes[0].http);
+    let mut connection = Connection::connect(cluster.nodes[0].http);
     connection.send(&put("order/a", "0"));
-    assert_eq!(connection.answer().body, b"true");
+    assert_eq!(connection.response().body, b"true");
     // A new connection is used from here on, because the library keeps serving a connection after a write.
-    let mut connection = Connection::to(cluster.nodes[0].http);
+    let mut connection = Connection::connect(cluster.nodes[0].http);
     let all = [get("order/a?raw"), get("order/none"), put("order/a", "1"), get("order/a?raw"), get("order/a?keys")];
     connection.send(&all.concat());
-    let told: Vec<(u16, Vec<u8>)> = all.iter().map(|_| connection.answer()).map(|a| (a.status, a.body)).collect();
+    let reported: Vec<(u16, Vec<u8>)> = all.iter().map(|_| connection.response()).map(|a| (a.status, a.body)).collect();
     let body = |text: &str| text.as_bytes().to_vec();
     assert_eq!(
-        told,
+        reported,
         [(200, body("0")), (404, body("")), (200, body("true")), (200, body("1")), (200, body("[\"order/a\"]"))]
     );
 }
@@ -121,30 +121,30 @@ fn a_request_sent_while_a_query_waits_is_answered_after_it() {
     let cluster = three_voters("");
     let node = &cluster.nodes[cluster.leader()];
     assert!(node.client().put("ahead/a", "", b"0").unwrap().is_true());
-    let mut connection = Connection::to(node.http);
+    let mut connection = Connection::connect(node.http);
     connection.send(&get("ahead/a"));
-    let index = connection.answer().header("X-Consul-Index").unwrap().to_owned();
+    let index = connection.response().header("X-Consul-Index").unwrap().to_owned();
     connection.send(&get(&format!("ahead/a?raw&index={index}&wait=60s")));
     wait_for_waiters(node, 1);
     connection.send(&[get("ahead/a?keys"), put("ahead/b", "2")].concat());
     assert!(node.client().put("ahead/a", "", b"1").unwrap().is_true());
-    assert_eq!(connection.answer().body, b"1");
-    assert_eq!(connection.answer().body, b"[\"ahead/a\"]");
-    assert_eq!(connection.answer().body, b"true");
+    assert_eq!(connection.response().body, b"1");
+    assert_eq!(connection.response().body, b"[\"ahead/a\"]");
+    assert_eq!(connection.response().body, b"true");
 }
 
 #[test]
-fn a_client_that_disconnects_while_a_query_waits_frees_its_place() {
+fn a_client_that_disconnects_while_a_query_waits_frees_its_slot() {
     let cluster = three_voters("");
     let node = &cluster.nodes[0];
     assert!(node.client().put("gone/a", "", b"0").unwrap().is_true());
-    let mut waiting: Vec<Connection> = (0..50).map(|_| Connection::to(node.http)).collect();
+    let mut waiting: Vec<Connection> = (0..50).map(|_| Connection::connect(node.http)).collect();
     for connection in &mut waiting {
         connection.send(&get("gone/a?index=1000000000&wait=10m"));
     }
     wait_for_waiters(node, 50);
     for connection in &waiting[..25] {
-        connection.from.get_ref().shutdown(Shutdown::Both).unwrap();
+        connection.reader.get_ref().shutdown(Shutdown::Both).unwrap();
     }
     wait_for_waiters(node, 25);
     drop(waiting);
@@ -154,12 +154,12 @@ fn a_client_that_disconnects_while_a_query_waits_frees_its_place() {
 #[test]
 fn a_stale_read_of_the_leader_shows_the_write_before_it() {
     let cluster = three_voters("");
-    let mut client = Connection::to(cluster.nodes[cluster.leader()].http);
+    let mut client = Connection::connect(cluster.nodes[cluster.leader()].http);
     for round in 0..300 {
         let value = round.to_string();
         client.send(&(put("own/key", &value) + &get("own/key?stale&raw")));
-        assert_eq!(client.answer().status, 200);
-        assert_eq!(client.answer().body, value.as_bytes());
+        assert_eq!(client.response().status, 200);
+        assert_eq!(client.response().body, value.as_bytes());
     }
 }
 
@@ -169,7 +169,7 @@ fn flood(client: &mut Connection, flags: RangeInclusive<u32>) {
         let set = |key| json!({ "KV": { "Verb": "set", "Key": format!("flood/{key}"), "Flags": flags } });
         let body = Value::from_iter((0..20).map(set)).to_string();
         client.send(&format!("PUT /v1/txn HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
-        assert_eq!(client.answer().status, 200);
+        assert_eq!(client.response().status, 200);
     }
 }
 
@@ -177,22 +177,22 @@ fn flood(client: &mut Connection, flags: RangeInclusive<u32>) {
 fn readers_and_watchers_get_the_last_of_many_writes() {
     let cluster = three_voters("");
     let (leader, follower) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
-    let mut writer = Connection::to(leader.http);
-    let flags = |answer: &Answer| serde_json::from_slice::<Value>(&answer.body).unwrap()[0]["Flags"].clone();
+    let mut writer = Connection::connect(leader.http);
+    let flags = |response: &RawResponse| serde_json::from_slice::<Value>(&response.body).unwrap()[0]["Flags"].clone();
     let reads = [(leader, "stale"), (leader, ""), (leader, "consistent"), (follower, ""), (follower, "consistent")];
     for (last, (node, mode)) in (4..).step_by(4).zip(reads.iter().cycle().take(50)) {
-        let mut reader = Connection::to(node.http);
+        let mut reader = Connection::connect(node.http);
         flood(&mut writer, last - 3..=last);
         reader.send(&get(&format!("flood/0?{mode}")));
-        assert_eq!(flags(&reader.answer()), last, "{} ?{mode}", node.name);
+        assert_eq!(flags(&reader.response()), last, "{} ?{mode}", node.name);
     }
     // No read makes the server commit this write.
-    let mut watcher = Connection::to(follower.http);
+    let mut watcher = Connection::connect(follower.http);
     watcher.send(&get("flood/end"));
-    let index = watcher.answer().header("X-Consul-Index").unwrap().to_owned();
+    let index = watcher.response().header("X-Consul-Index").unwrap().to_owned();
     watcher.send(&get(&format!("flood/end?raw&index={index}&wait=10m")));
     wait_for_waiters(follower, 1);
     flood(&mut writer, 1..=4);
     writer.send(&put("flood/end", "last"));
-    assert_eq!(watcher.answer().body, b"last");
+    assert_eq!(watcher.response().body, b"last");
 }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::expect_used, reason = "tests")]
 
+mod blocking;
 #[path = "../wire/client.rs"]
 mod client;
 mod ctl;
@@ -14,7 +15,6 @@ mod requests;
 #[allow(dead_code, unused_imports, clippy::explicit_write, reason = "shared with tests that use the rest of it")]
 #[path = "../support/mod.rs"]
 mod support;
-mod waiting;
 mod writes;
 
 use support::{Cluster, Options};

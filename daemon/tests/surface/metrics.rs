@@ -6,7 +6,7 @@ use konsuld::metrics::Metrics;
 use std::collections::BTreeSet;
 
 /// Metrics of the followers, which only a leader has.
-const OF_PEERS: [&str; 4] = [
+const PEER_METRICS: [&str; 4] = [
     "konsul_raft_replication_lag",
     "konsul_raft_replication_lag_seconds",
     "konsul_raft_last_contact_seconds",
@@ -30,10 +30,10 @@ fn value(node: &Node, name: &str, labels: &str) -> f64 {
 }
 
 #[test]
-fn every_name_of_consensus_is_there_on_every_node_with_its_help() {
+fn every_node_exports_all_consensus_metrics_with_help() {
     let cluster = three_voters("");
     let of_all = |text: &str| -> BTreeSet<String> {
-        names(text).into_iter().filter(|name| !OF_PEERS.contains(&name.as_str())).collect()
+        names(text).into_iter().filter(|name| !PEER_METRICS.contains(&name.as_str())).collect()
     };
     let expected = of_all(&Metrics::new("n", "c").encode());
     assert!(expected.len() >= 20, "{expected:?}");
@@ -47,18 +47,28 @@ fn every_name_of_consensus_is_there_on_every_node_with_its_help() {
 }
 
 #[test]
-fn leader_and_followers_tell_their_parts() {
+fn leader_and_followers_report_their_roles() {
     let cluster = three_voters("");
     let leader = cluster.leader();
     let term = f64::from(u32::try_from(cluster.nodes[leader].status().unwrap().node.term).unwrap());
     for (at, node) in cluster.nodes.iter().enumerate() {
         let (leads, role) = if at == leader { (1.0, "leader") } else { (0.0, "follower") };
-        let told = |name: &str, labels: &str| value(node, name, labels);
+        let reported = |name: &str, labels: &str| value(node, name, labels);
         // Metrics are computed at the time of the scrape, so there is no need to wait.
-        assert_eq!(told("konsul_raft_is_leader", ""), leads, "{}", node.name);
-        assert_eq!(told("konsul_raft_role", &format!("role=\"{role}\"")), 1.0, "{}", node.name);
-        assert_eq!((told("konsul_raft_voters", ""), told("konsul_raft_members", "")), (3.0, 3.0), "{}", node.name);
-        assert_eq!((told("konsul_raft_term", ""), told("konsul_raft_has_quorum", "")), (term, 1.0), "{}", node.name);
+        assert_eq!(reported("konsul_raft_is_leader", ""), leads, "{}", node.name);
+        assert_eq!(reported("konsul_raft_role", &format!("role=\"{role}\"")), 1.0, "{}", node.name);
+        assert_eq!(
+            (reported("konsul_raft_voters", ""), reported("konsul_raft_members", "")),
+            (3.0, 3.0),
+            "{}",
+            node.name
+        );
+        assert_eq!(
+            (reported("konsul_raft_term", ""), reported("konsul_raft_has_quorum", "")),
+            (term, 1.0),
+            "{}",
+            node.name
+        );
     }
     assert!(cluster.nodes[leader].client().put("m/c", "", b"v").unwrap().is_true());
     let commits = |node: &Node| value(node, "konsul_raft_commit_latency_ms_count", "");
@@ -66,7 +76,7 @@ fn leader_and_followers_tell_their_parts() {
     assert!(value(&cluster.nodes[leader], "konsul_raft_commit_latency_ms_sum", "") > 0.0);
     let sum = |name: &str| cluster.nodes.iter().map(|node| value(node, name, "")).sum::<f64>();
     assert_eq!((sum("konsul_raft_is_leader"), sum("konsul_raft_role")), (1.0, 3.0));
-    for name in OF_PEERS {
+    for name in PEER_METRICS {
         wait_until(&format!("{name} of all peers"), || {
             let text = cluster.nodes[leader].get("/metrics").map_err(|e| e.to_string())?.text();
             // A gauge appears under its name, and a histogram under its count.

@@ -1,8 +1,8 @@
 //! Unusual requests of real clients: each one gets a response, and every key can be addressed. Web pages of other origins cannot use the
 //! API.
 
-use crate::client::{self, Address, Answer, Request};
-use crate::support::wait::uninterrupted;
+use crate::client::{self, Address, RawResponse, Request};
+use crate::support::wait::retry_on_eintr;
 use crate::support::{Cluster, Node, Options, wait_until};
 use crate::three_voters;
 use konsul_api::operator::RaftConfiguration;
@@ -11,13 +11,13 @@ use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
 /// Longer than any response takes.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn one(http: &'static str) -> Cluster {
+fn single_node(http: &'static str) -> Cluster {
     Cluster::with(Options { nodes: 1, http, ..Options::default() })
 }
 
-fn ask(node: &Node, method: &str, path: &str, body: Option<&[u8]>) -> Answer {
+fn send_request(node: &Node, method: &str, path: &str, body: Option<&[u8]>) -> RawResponse {
     let (method, path, body) = (method.to_owned(), path.to_owned(), body.map(<[u8]>::to_vec));
     client::send(Address(node.http), &Request { method, path, body, ..Request::default() }).unwrap()
 }
@@ -28,11 +28,11 @@ fn escaped(key: &[u8]) -> String {
 
 #[test]
 fn every_key_can_be_written_read_and_deleted_by_its_name() {
-    let cluster = one("");
+    let cluster = single_node("");
     let node = &cluster.nodes[0];
     let clean = ["routes/v9", "etc/motd", "down"];
     for key in clean {
-        assert_eq!(ask(node, "PUT", &format!("/v1/kv/{key}"), Some(b"clean")).body, b"true");
+        assert_eq!(send_request(node, "PUT", &format!("/v1/kv/{key}"), Some(b"clean")).body, b"true");
     }
     let names: [&[u8]; 8] = [
         b"routes//v9",
@@ -46,35 +46,35 @@ fn every_key_can_be_written_read_and_deleted_by_its_name() {
     ];
     for name in names {
         let path = format!("/v1/kv/{}?literal", escaped(name));
-        assert_eq!(ask(node, "PUT", &path, Some(name)).body, b"true", "{path}");
-        assert_eq!(ask(node, "GET", &format!("{path}&raw"), None).body, name, "{path}");
-        assert_eq!(ask(node, "GET", &format!("{path}&recurse&keys"), None).status, 200, "{path}");
-        assert_eq!(ask(node, "DELETE", &path, None).body, b"true", "{path}");
-        assert_eq!(ask(node, "GET", &path, None).status, 404, "{path}");
+        assert_eq!(send_request(node, "PUT", &path, Some(name)).body, b"true", "{path}");
+        assert_eq!(send_request(node, "GET", &format!("{path}&raw"), None).body, name, "{path}");
+        assert_eq!(send_request(node, "GET", &format!("{path}&recurse&keys"), None).status, 200, "{path}");
+        assert_eq!(send_request(node, "DELETE", &path, None).body, b"true", "{path}");
+        assert_eq!(send_request(node, "GET", &path, None).status, 404, "{path}");
     }
     // The literal path with its slashes works too. Without the parameter, the path is cleaned as in Consul.
-    assert_eq!(ask(node, "PUT", "/v1/kv/routes//v9?literal", Some(b"v")).body, b"true");
-    let moved = ask(node, "GET", "/v1/kv/routes%2F%2Fv9?raw", None);
+    assert_eq!(send_request(node, "PUT", "/v1/kv/routes//v9?literal", Some(b"v")).body, b"true");
+    let moved = send_request(node, "GET", "/v1/kv/routes%2F%2Fv9?raw", None);
     assert_eq!((moved.status, moved.header("Location")), (301, Some("/v1/kv/routes/v9?raw")));
-    let left = ask(node, "GET", "/v1/kv/?keys", None).body;
+    let left = send_request(node, "GET", "/v1/kv/?keys", None).body;
     assert_eq!(String::from_utf8(left).unwrap(), r#"["down","etc/motd","routes//v9","routes/v9"]"#);
 }
 
 /// Opens a connection and sends this text.
 fn send(node: &Node, text: &str) -> BufReader<TcpStream> {
     let mut stream = TcpStream::connect(node.http).unwrap();
-    stream.set_read_timeout(Some(SILENCE_MAX)).unwrap();
+    stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
     stream.write_all(text.as_bytes()).unwrap();
     BufReader::new(stream)
 }
 
 /// Returns the response to a request after which the client closed its sending side.
-fn half_closed(node: &Node, text: &str) -> Answer {
+fn half_closed(node: &Node, text: &str) -> RawResponse {
     let mut stream = send(node, text);
     stream.get_ref().shutdown(Shutdown::Write).unwrap();
-    let answer = client::receive(&mut stream, false).unwrap();
-    assert_eq!(uninterrupted(|| stream.read(&mut [0])).unwrap(), 0, "the server closes the connection, too");
-    answer
+    let response = client::receive(&mut stream, false).unwrap();
+    assert_eq!(retry_on_eintr(|| stream.read(&mut [0])).unwrap(), 0, "the server closes the connection, too");
+    response
 }
 
 fn put(key: &str, value: &str) -> String {
@@ -87,7 +87,7 @@ fn get(path: &str) -> String {
 
 #[test]
 fn every_request_is_answered_whatever_the_client_sends_after_it() {
-    let cluster = one("");
+    let cluster = single_node("");
     let node = &cluster.nodes[0];
     // Old clients send a line break after the body.
     let mut stream = send(node, &format!("{}\r\n", put("a", "1")));
@@ -122,7 +122,7 @@ fn every_request_is_answered_whatever_the_client_sends_after_it() {
 
 #[test]
 fn a_value_that_is_too_large_is_refused_with_the_limit_and_its_key_also_if_all_of_it_was_sent() {
-    let cluster = one("value_bytes_max = \"100KiB\"\n");
+    let cluster = single_node("value_bytes_max = \"100KiB\"\n");
     let node = &cluster.nodes[0];
     let value = "v".repeat(8 << 20);
     let chunked = format!(
@@ -137,12 +137,12 @@ fn a_value_that_is_too_large_is_refused_with_the_limit_and_its_key_also_if_all_o
             "{text}"
         );
     }
-    assert_eq!(ask(node, "GET", "/v1/kv/a", None).status, 404);
+    assert_eq!(send_request(node, "GET", "/v1/kv/a", None).status, 404);
 }
 
 #[test]
-fn a_connection_stays_usable_after_a_refusal_unless_the_answer_announces_its_end() {
-    let cluster = one("");
+fn a_connection_stays_usable_after_a_refusal_unless_the_response_announces_its_end() {
+    let cluster = single_node("");
     let node = &cluster.nodes[0];
     // Refused before the body is read, because access control is off.
     let head = |bytes: usize| format!("PUT /v1/acl/policy HTTP/1.1\r\nHost: n\r\nContent-Length: {bytes}\r\n\r\n");
@@ -163,7 +163,7 @@ fn a_connection_stays_usable_after_a_refusal_unless_the_answer_announces_its_end
 
 #[test]
 fn a_wildcard_allows_every_host_name_but_no_other_origin() {
-    let cluster = one("allowed_hosts = [\"*\"]\n");
+    let cluster = single_node("allowed_hosts = [\"*\"]\n");
     for (origin, status) in [("proxy.example", 200), ("other.example", 403)] {
         let headers = format!("Host: proxy.example\r\nOrigin: http://{origin}\r\nContent-Length: 0");
         let mut stream = send(&cluster.nodes[0], &format!("PUT /v1/kv/a HTTP/1.1\r\n{headers}\r\n\r\n"));
@@ -172,8 +172,8 @@ fn a_wildcard_allows_every_host_name_but_no_other_origin() {
 }
 
 #[test]
-fn web_pages_of_others_can_neither_write_nor_read() {
-    let cluster = one("allowed_hosts = [\"konsul.example.net\"]\n");
+fn cross_origin_pages_can_neither_write_nor_read() {
+    let cluster = single_node("allowed_hosts = [\"konsul.example.net\"]\n");
     let node = &cluster.nodes[0];
     let from = |method: &str, path: &str, headers: &[(&str, &str)]| {
         let headers = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect::<String>();
@@ -185,9 +185,9 @@ fn web_pages_of_others_can_neither_write_nor_read() {
     };
     let here = node.http.to_string();
     let own = format!("http://{here}");
-    let refused = |answer: &Answer| {
-        let text = String::from_utf8_lossy(&answer.body);
-        assert!(answer.status == 403 && text.contains("`http.allowed_hosts`"), "{answer:?}");
+    let refused = |response: &RawResponse| {
+        let text = String::from_utf8_lossy(&response.body);
+        assert!(response.status == 403 && text.contains("`http.allowed_hosts`"), "{response:?}");
     };
     for path in ["/v1/batch", "/v1/cluster/join-token", "/v1/cluster/init"] {
         refused(&from(
@@ -202,7 +202,7 @@ fn web_pages_of_others_can_neither_write_nor_read() {
     refused(&from("GET", "/v1/kv/?recurse", &rebound[..1]));
     refused(&from("GET", "/v1/cluster/status", &rebound[..1]));
     refused(&from("PUT", "/v1/kv/a", &rebound));
-    assert_eq!(ask(node, "GET", "/v1/kv/a", None).status, 404, "nothing was written");
+    assert_eq!(send_request(node, "GET", "/v1/kv/a", None).status, 404, "nothing was written");
     assert_eq!(node.metric("konsul_http_refused_total", "reason=\"unknown_host\"").unwrap(), 3.0);
     // Allowed are pages of this node, pages of a configured host, and programs.
     for headers in [
@@ -216,14 +216,14 @@ fn web_pages_of_others_can_neither_write_nor_read() {
 }
 
 #[test]
-fn idle_connections_make_room_for_new_ones() {
-    let cluster = one("connections_max = 16\nconnections_per_client_max = 0\n");
+fn idle_connections_are_closed_for_new_ones() {
+    let cluster = single_node("connections_max = 16\nconnections_per_client_max = 0\n");
     let node = &cluster.nodes[0];
     let mut idle: Vec<_> = (0..32).map(|_| send(node, "")).collect();
     // This request uses a new connection.
     let closed = node.metric("konsul_http_refused_total", "reason=\"idle\"").unwrap();
     assert!(closed >= 16.0, "{closed} were closed");
-    assert_eq!(uninterrupted(|| idle[0].read(&mut [0])).unwrap(), 0, "the oldest");
+    assert_eq!(retry_on_eintr(|| idle[0].read(&mut [0])).unwrap(), 0, "the oldest");
     let newest = idle.last_mut().unwrap();
     newest.get_mut().write_all(get("a").as_bytes()).unwrap();
     assert_eq!(client::receive(newest, false).unwrap().status, 404);
@@ -236,9 +236,9 @@ fn every_node_reports_how_far_the_log_of_each_server_is() {
     for node in &cluster.nodes {
         wait_until(&format!("{} knows the last index of every server", node.name), || {
             let path = "/v1/operator/raft/configuration";
-            let told: RaftConfiguration = node.get(path).map_err(|e| e.to_string())?.json();
-            let is_known = told.servers.len() == 3 && told.servers.iter().all(|server| server.last_index > 1);
-            if is_known { Ok(()) } else { Err(format!("{:?}", told.servers)) }
+            let reported: RaftConfiguration = node.get(path).map_err(|e| e.to_string())?.json();
+            let is_known = reported.servers.len() == 3 && reported.servers.iter().all(|server| server.last_index > 1);
+            if is_known { Ok(()) } else { Err(format!("{:?}", reported.servers)) }
         });
     }
 }

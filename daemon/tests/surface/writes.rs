@@ -1,6 +1,6 @@
 //! Tests every writing route of the table on followers, and checks that followers answer all other routes themselves.
 
-use crate::client::{self, Address, Answer, Request};
+use crate::client::{self, Address, RawResponse, Request};
 use crate::support::{Cluster, Node, wait_until};
 use crate::three_voters;
 use konsul_api::cluster::{ClusterStatus, Role};
@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 /// The reaction of a follower to a write without a preference of the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Usual {
+enum FollowerMode {
     Forward,
     Redirect,
     Reject,
@@ -27,7 +27,7 @@ const WRITING_TXN: &str = r#"[{"KV":{"Verb":"set","Key":"canary/txn","Value":"dg
 const READING_TXN: &str = r#"[{"KV":{"Verb":"get","Key":"canary/kept"}}]"#;
 const BATCH: &str = r#"{"ops":[{"op":"set","key":"canary/batch","value":"dg=="}]}"#;
 
-fn send(node: SocketAddr, request: &Request) -> Answer {
+fn send(node: SocketAddr, request: &Request) -> RawResponse {
     client::send(Address(node), request).unwrap_or_else(|e| panic!("{} {}: {e}", request.method, request.path))
 }
 
@@ -36,7 +36,7 @@ fn status(node: SocketAddr) -> ClusterStatus {
 }
 
 /// Returns all data that the writing routes change. Does not use the digest, because audit rows follow a write with a short delay.
-fn written(leader: &Node) -> Vec<Vec<u8>> {
+fn stored_state(leader: &Node) -> Vec<Vec<u8>> {
     let reads =
         ["/v1/kv/?recurse", "/v1/cluster/backup", "/v1/cluster/join-token", "/v1/operator/autopilot/configuration"];
     reads.into_iter().map(|path| client::get(Address(leader.http), path).unwrap().body).collect()
@@ -49,7 +49,7 @@ struct StoredData {
 }
 
 /// Returns a valid request for a route. The test fails for a new writing route until it is added here.
-fn request(route: &Route, asked: RedirectRequest, kept: &StoredData, leader: &str) -> Request {
+fn request(route: &Route, requested: RedirectRequest, kept: &StoredData, leader: &str) -> Request {
     let path = route
         .template()
         .replace("{key}", "canary/key")
@@ -107,11 +107,14 @@ fn request(route: &Route, asked: RedirectRequest, kept: &StoredData, leader: &st
     };
     let is_declared = !matches!(route.body, RequestBody::None);
     assert!(is_declared || body.is_none(), "{} {}: the table says that it has no body", route.method.name(), path);
-    asking(Request { method: route.method.name().to_owned(), path, headers: Vec::new(), body, close: false }, asked)
+    with_redirect(
+        Request { method: route.method.name().to_owned(), path, headers: Vec::new(), body, close: false },
+        requested,
+    )
 }
 
-fn asking(mut request: Request, asked: RedirectRequest) -> Request {
-    match asked {
+fn with_redirect(mut request: Request, requested: RedirectRequest) -> Request {
+    match requested {
         RedirectRequest::Not => {}
         RedirectRequest::ByHeader => request.headers.push(("X-Leader-Redirect".to_owned(), "1".to_owned())),
         RedirectRequest::ByQuery => {
@@ -122,37 +125,37 @@ fn asking(mut request: Request, asked: RedirectRequest) -> Request {
     request
 }
 
-fn was_sent_elsewhere(answer: &Answer) -> bool {
-    answer.status == 307 || answer.header("X-Leader").is_some() || answer.header("X-Leader-URL").is_some()
+fn was_sent_elsewhere(response: &RawResponse) -> bool {
+    response.status == 307 || response.header("X-Leader").is_some() || response.header("X-Leader-URL").is_some()
 }
 
 /// Checks that both headers name this leader, and that the leader answers at that address.
-fn check_pointers(answer: &Answer, leader: &Node, what: &str) {
+fn check_leader_headers(response: &RawResponse, leader: &Node, what: &str) {
     let url = format!("http://{}", leader.http);
-    assert_eq!(answer.header("X-Leader"), Some(leader.name.as_str()), "{what}");
-    assert_eq!(answer.header("X-Leader-URL"), Some(url.as_str()), "{what}");
-    let there = status(answer.header("X-Leader-URL").unwrap().strip_prefix("http://").unwrap().parse().unwrap());
+    assert_eq!(response.header("X-Leader"), Some(leader.name.as_str()), "{what}");
+    assert_eq!(response.header("X-Leader-URL"), Some(url.as_str()), "{what}");
+    let there = status(response.header("X-Leader-URL").unwrap().strip_prefix("http://").unwrap().parse().unwrap());
     assert_eq!((there.node.name.as_str(), there.node.role), (leader.name.as_str(), Role::Leader), "{what}");
 }
 
-fn check_redirect(answer: &Answer, request: &Request, leader: &Node, what: &str) {
-    assert_eq!(answer.status, 307, "{what}");
-    check_pointers(answer, leader, what);
+fn check_redirect(response: &RawResponse, request: &Request, leader: &Node, what: &str) {
+    assert_eq!(response.status, 307, "{what}");
+    check_leader_headers(response, leader, what);
     let location = format!("http://{}{}", leader.http, request.path);
-    assert_eq!(answer.header("Location"), Some(location.as_str()), "{what}");
-    assert!(answer.body.is_empty(), "{what}");
+    assert_eq!(response.header("Location"), Some(location.as_str()), "{what}");
+    assert!(response.body.is_empty(), "{what}");
 }
 
-fn check_refusal(answer: &Answer, leader: &Node, what: &str) {
-    assert_eq!(answer.status, 409, "{what}");
-    check_pointers(answer, leader, what);
-    assert_eq!(answer.header("Location"), None, "{what}");
-    assert!(String::from_utf8_lossy(&answer.body).contains(&leader.name), "{what}: the text names the leader");
+fn check_refusal(response: &RawResponse, leader: &Node, what: &str) {
+    assert_eq!(response.status, 409, "{what}");
+    check_leader_headers(response, leader, what);
+    assert_eq!(response.header("Location"), None, "{what}");
+    assert!(String::from_utf8_lossy(&response.body).contains(&leader.name), "{what}: the text names the leader");
 }
 
 /// Returns the expected status of a route that was not redirected. The certificates of these clusters come from files, so there is no
 /// CA, and no token to create or revoke.
-fn status_done(route: &Route) -> u16 {
+fn expected_status(route: &Route) -> u16 {
     match (route.method, route.template()) {
         (Method::Post, "/v1/cluster/join-token" | "/v1/cluster/ca/rotate") => 409,
         (Method::Delete, "/v1/cluster/join-token/{id}") => 404,
@@ -166,34 +169,35 @@ fn status_done(route: &Route) -> u16 {
     }
 }
 
-fn check_done(answer: &Answer, status: u16, what: &str) {
-    let body = String::from_utf8_lossy(&answer.body);
-    assert_eq!(answer.status, status, "{what}: {body}");
-    assert!(!was_sent_elsewhere(answer), "{what}");
+fn check_processed(response: &RawResponse, status: u16, what: &str) {
+    let body = String::from_utf8_lossy(&response.body);
+    assert_eq!(response.status, status, "{what}: {body}");
+    assert!(!was_sent_elsewhere(response), "{what}");
     // The response to a restore also has `dry_run`, and that of access control has `bootstrapped` and `key_list`, all false.
-    let told = ["dry_run", "bootstrapped", "key_list"].map(|name| format!("\"{name}\":false"));
-    let others = told.iter().fold(body.to_string(), |rest, told| rest.replace(told, ""));
+    let reported = ["dry_run", "bootstrapped", "key_list"].map(|name| format!("\"{name}\":false"));
+    let others = reported.iter().fold(body.to_string(), |rest, reported| rest.replace(reported, ""));
     assert!(!others.contains("false"), "{what}: {body}");
 }
 
 /// Tests one writing route on one follower.
-fn check_write(route: &Route, node: &Node, leader: &Node, usual: Usual, kept: &StoredData) {
-    for asked in [RedirectRequest::Not, RedirectRequest::ByHeader, RedirectRequest::ByQuery] {
-        let request = request(route, asked, kept, &leader.name);
-        let what = format!("{} {} at {} ({usual:?}, {asked:?})", request.method, request.path, node.name);
-        let before = written(leader);
-        let answer = send(node.http, &request);
-        match (asked, usual) {
-            (RedirectRequest::Not, Usual::Forward) => check_done(&answer, status_done(route), &what),
-            (RedirectRequest::Not, Usual::Reject) => check_refusal(&answer, leader, &what),
-            (RedirectRequest::Not, Usual::Redirect) | (RedirectRequest::ByHeader | RedirectRequest::ByQuery, _) => {
-                check_redirect(&answer, &request, leader, &what);
+fn check_write(route: &Route, node: &Node, leader: &Node, usual: FollowerMode, kept: &StoredData) {
+    for requested in [RedirectRequest::Not, RedirectRequest::ByHeader, RedirectRequest::ByQuery] {
+        let request = request(route, requested, kept, &leader.name);
+        let what = format!("{} {} at {} ({usual:?}, {requested:?})", request.method, request.path, node.name);
+        let before = stored_state(leader);
+        let response = send(node.http, &request);
+        match (requested, usual) {
+            (RedirectRequest::Not, FollowerMode::Forward) => check_processed(&response, expected_status(route), &what),
+            (RedirectRequest::Not, FollowerMode::Reject) => check_refusal(&response, leader, &what),
+            (RedirectRequest::Not, FollowerMode::Redirect)
+            | (RedirectRequest::ByHeader | RedirectRequest::ByQuery, _) => {
+                check_redirect(&response, &request, leader, &what);
             }
         }
-        if was_sent_elsewhere(&answer) {
-            assert_eq!(written(leader), before, "{what}: it was done although the client was sent away");
+        if was_sent_elsewhere(&response) {
+            assert_eq!(stored_state(leader), before, "{what}: it was done although the client was sent away");
             // The leader performs the request, although the client still asks for a redirect.
-            check_done(&send(leader.http, &request), status_done(route), &what);
+            check_processed(&send(leader.http, &request), expected_status(route), &what);
         }
     }
 }
@@ -219,14 +223,14 @@ fn needs_registrations(route: &Route) -> bool {
 }
 
 /// Checks that the follower answers all other routes itself, whatever the client prefers.
-fn check_rest(node: &Node, leader: &Node) {
+fn check_other_routes(node: &Node, leader: &Node) {
     let nothing = StoredData { snapshot: Vec::new(), archive: Vec::new() };
     for route in ROUTES.iter().filter(|route| route.writes == Writes::No && !needs_registrations(route)) {
-        for asked in [RedirectRequest::Not, RedirectRequest::ByHeader, RedirectRequest::ByQuery] {
-            let request = request(route, asked, &nothing, &leader.name);
-            let answer = send(node.http, &request);
-            let what = format!("{} {} at {} ({asked:?})", request.method, request.path, node.name);
-            assert!(!was_sent_elsewhere(&answer), "{what}: {} {:?}", answer.status, answer.header("Location"));
+        for requested in [RedirectRequest::Not, RedirectRequest::ByHeader, RedirectRequest::ByQuery] {
+            let request = request(route, requested, &nothing, &leader.name);
+            let response = send(node.http, &request);
+            let what = format!("{} {} at {} ({requested:?})", request.method, request.path, node.name);
+            assert!(!was_sent_elsewhere(&response), "{what}: {} {:?}", response.status, response.header("Location"));
             let expected: &[u16] = match route.template() {
                 "/v1/cluster/transfer-leadership" => &[200, 409],
                 // It may be another node's turn.
@@ -242,17 +246,17 @@ fn check_rest(node: &Node, leader: &Node) {
                 "/v1/operator/raft/transfer-leader" => &[500],
                 _ => &[200],
             };
-            assert!(expected.contains(&answer.status), "{what}: {}", answer.status);
+            assert!(expected.contains(&response.status), "{what}: {}", response.status);
         }
     }
-    for asked in [RedirectRequest::Not, RedirectRequest::ByHeader, RedirectRequest::ByQuery] {
+    for requested in [RedirectRequest::Not, RedirectRequest::ByHeader, RedirectRequest::ByQuery] {
         let (method, path) = ("PUT".to_owned(), "/v1/txn".to_owned());
         let request = Request { method, path, headers: Vec::new(), body: Some(READING_TXN.into()), close: false };
-        check_done(&send(node.http, &asking(request, asked)), 200, "a transaction that only reads");
+        check_processed(&send(node.http, &with_redirect(request, requested)), 200, "a transaction that only reads");
     }
 }
 
-fn check_all(cluster: &Cluster, usual: Usual) {
+fn check_all(cluster: &Cluster, usual: FollowerMode) {
     let leader = &cluster.nodes[cluster.leader()];
     assert!(leader.client().put("canary/kept", "", b"kept").unwrap().is_true());
     let body = |path| leader.client().get(path).unwrap().body;
@@ -263,19 +267,19 @@ fn check_all(cluster: &Cluster, usual: Usual) {
     for at in cluster.followers() {
         let node = &cluster.nodes[at];
         writing.iter().for_each(|route| check_write(route, node, leader, usual, &kept));
-        check_rest(node, leader);
+        check_other_routes(node, leader);
     }
     for route in writing {
-        for asked in [RedirectRequest::Not, RedirectRequest::ByHeader, RedirectRequest::ByQuery] {
-            let request = request(route, asked, &kept, &leader.name);
+        for requested in [RedirectRequest::Not, RedirectRequest::ByHeader, RedirectRequest::ByQuery] {
+            let request = request(route, requested, &kept, &leader.name);
             let what = format!("{} {} at the leader", request.method, request.path);
-            check_done(&send(leader.http, &request), status_done(route), &what);
+            check_processed(&send(leader.http, &request), expected_status(route), &what);
         }
     }
 }
 
 /// Runs the checks with the first leader and with the next one.
-fn check(http: &'static str, usual: Usual) {
+fn check(http: &'static str, usual: FollowerMode) {
     let cluster = three_voters(http);
     let first = cluster.leader();
     check_all(&cluster, usual);
@@ -294,15 +298,15 @@ fn check(http: &'static str, usual: Usual) {
 
 #[test]
 fn a_write_on_a_follower_is_done_unless_the_client_asks_for_the_leader() {
-    check("", Usual::Forward);
+    check("", FollowerMode::Forward);
 }
 
 #[test]
 fn a_write_on_a_follower_is_redirected_if_configured() {
-    check("non_leader_writes = \"redirect\"", Usual::Redirect);
+    check("non_leader_writes = \"redirect\"", FollowerMode::Redirect);
 }
 
 #[test]
 fn a_write_on_a_follower_is_refused_if_configured() {
-    check("non_leader_writes = \"reject\"", Usual::Reject);
+    check("non_leader_writes = \"reject\"", FollowerMode::Reject);
 }

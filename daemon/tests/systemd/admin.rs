@@ -12,7 +12,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 
 /// Sends a request, and returns status code and body.
-pub(crate) fn ask(socket: &Path, method: &str, path: &str) -> (u16, Value) {
+pub(crate) fn send(socket: &Path, method: &str, path: &str) -> (u16, Value) {
     let mut stream = UnixStream::connect(socket).unwrap();
     let request =
         format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
@@ -24,8 +24,8 @@ pub(crate) fn ask(socket: &Path, method: &str, path: &str) -> (u16, Value) {
     (code, serde_json::from_str(body).unwrap_or_else(|_| Value::String(body.to_owned())))
 }
 
-pub(crate) fn entered(manager: &Manager, more: &[&str]) -> Vec<String> {
-    let mut args = manager.alone(own_address());
+pub(crate) fn node_args(manager: &Manager, more: &[&str]) -> Vec<String> {
+    let mut args = manager.single_node_args(own_address());
     let rpc = own_address().to_string();
     args.extend(["--set", "cluster.form=init", "--rpc", &rpc].map(str::to_owned));
     args.extend(more.iter().map(|arg| (*arg).to_owned()));
@@ -33,7 +33,7 @@ pub(crate) fn entered(manager: &Manager, more: &[&str]) -> Vec<String> {
 }
 
 pub(crate) fn ready(socket: &Path) {
-    wait_until("the node is ready", || match ask(socket, "GET", "/health/ready") {
+    wait_until("the node is ready", || match send(socket, "GET", "/health/ready") {
         (200, _) => Ok(()),
         (code, body) => Err(format!("{code} {body}")),
     });
@@ -49,19 +49,19 @@ fn administrators_of_this_host_form_a_cluster_and_the_audit_knows_their_process(
     let path = manager.path("admin.sock");
     let held = UnixListener::bind(&path).unwrap();
     let sockets = vec![("admin", held.try_clone().unwrap().into())];
-    let daemon = manager.start(Service { args: entered(&manager, &[]), sockets, ..Service::default() });
+    let daemon = manager.start(Service { args: node_args(&manager, &[]), sockets, ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
-    let (code, body) = ask(&path, "POST", "/v1/cluster/init");
+    let (code, body) = send(&path, "POST", "/v1/cluster/init");
     assert_eq!(code, 200, "{body}");
     ready(&path);
-    let (code, status) = ask(&path, "GET", "/v1/cluster/status");
+    let (code, status) = send(&path, "GET", "/v1/cluster/status");
     assert_eq!(code, 200, "{status}");
     let listening = status["node"]["listening"].as_array().unwrap();
     let admin = listening.iter().find(|l| l["name"] == "admin").unwrap();
     assert_eq!(admin["held_by"], "service manager");
     assert_eq!(admin["address"], path.to_str().unwrap());
 
-    let (code, token) = ask(&path, "POST", "/v1/cluster/join-token");
+    let (code, token) = send(&path, "POST", "/v1/cluster/join-token");
     assert_eq!(code, 200, "{token}");
     // Only the admin socket may administer this cluster, so other programs of this host may not.
     let http = status["node"]["listening"].as_array().unwrap().iter().find(|l| l["name"] == "http").unwrap();
@@ -75,7 +75,7 @@ fn administrators_of_this_host_form_a_cluster_and_the_audit_knows_their_process(
     let (uid, gid) = (getuid().as_raw(), getgid().as_raw());
     let me = format!("uid {uid} gid {gid} pid {}", std::process::id());
     wait_until("the audit names the maker of the token", || {
-        let (_, audit) = ask(&path, "GET", "/v1/cluster/audit");
+        let (_, audit) = send(&path, "GET", "/v1/cluster/audit");
         let text = audit.to_string();
         if text.contains(&me) && text.contains("admin socket") { Ok(()) } else { Err(text) }
     });
@@ -90,10 +90,10 @@ fn without_a_service_manager_it_makes_the_socket_itself_and_removes_it() {
     // This socket was left behind by a killed process.
     drop(UnixListener::bind(&path).unwrap());
     let set = format!("http.admin_socket={}", path.display());
-    let args = entered(&manager, &["--set", &set]);
+    let args = node_args(&manager, &["--set", &set]);
     let daemon = manager.start(Service { args: args.clone(), ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
-    let (code, _) = ask(&path, "GET", "/health/live");
+    let (code, _) = send(&path, "GET", "/health/live");
     assert_eq!(code, 200);
     let found = fs::metadata(&path).unwrap();
     assert!(found.file_type().is_socket());
@@ -103,7 +103,7 @@ fn without_a_service_manager_it_makes_the_socket_itself_and_removes_it() {
 
     fs::write(&path, "not a socket").unwrap();
     let mut daemon = manager.start(Service { args, ..Service::default() });
-    assert_eq!(daemon.ended().code(), Some(1));
+    assert_eq!(daemon.wait_exit().code(), Some(1));
     assert!(daemon.log_text().contains("exists and is not a socket"), "{}", daemon.log_text());
     assert_eq!(fs::read_to_string(&path).unwrap(), "not a socket");
 }

@@ -1,6 +1,6 @@
 //! Starts the daemon in the same way as a service manager.
 
-use crate::support::wait::{so, uninterrupted};
+use crate::support::wait::{ensure, retry_on_eintr};
 use crate::support::{Http, wait_until};
 use konsul_api::cluster::ClusterStatus;
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
@@ -19,15 +19,15 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 /// Every process that is started meanwhile would inherit the descriptors too, so only one process is started at a time.
-static TURN: Mutex<()> = Mutex::new(());
+static SPAWN_LOCK: Mutex<()> = Mutex::new(());
 /// Higher than every descriptor number to which the shell moves them.
-const HIGH: i32 = 100;
+const HIGH_FD: i32 = 100;
 
 /// A directory, a notification socket, and the environment of the daemon.
 pub(crate) struct Manager {
     pub(crate) dir: TempDir,
     notify: UnixDatagram,
-    _turn: MutexGuard<'static, ()>,
+    _spawn_lock: MutexGuard<'static, ()>,
 }
 
 /// Options of a start.
@@ -51,11 +51,11 @@ pub(crate) struct Daemon {
 
 impl Manager {
     pub(crate) fn new() -> Manager {
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        let turn = SPAWN_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let dir = tempfile::Builder::new().prefix("konsul-").tempdir().unwrap();
         let notify = UnixDatagram::bind(dir.path().join("notify")).unwrap();
         notify.set_read_timeout(Some(Duration::from_secs(40))).unwrap();
-        Manager { dir, notify, _turn: turn }
+        Manager { dir, notify, _spawn_lock: turn }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -63,7 +63,7 @@ impl Manager {
     }
 
     /// Returns the arguments of a cluster of one node with its data in this directory.
-    pub(crate) fn alone(&self, http: SocketAddr) -> Vec<String> {
+    pub(crate) fn single_node_args(&self, http: SocketAddr) -> Vec<String> {
         let data = self.path("data");
         [
             "--data-dir",
@@ -114,12 +114,12 @@ impl Manager {
     /// Returns the next notification.
     pub(crate) fn message(&self) -> String {
         let mut buffer = [0; 4096];
-        let length = uninterrupted(|| self.notify.recv(&mut buffer)).expect("a message comes in time");
+        let length = retry_on_eintr(|| self.notify.recv(&mut buffer)).expect("a message comes in time");
         String::from_utf8(buffer[..length].to_vec()).unwrap().trim_end().to_owned()
     }
 
     /// Returns the file that the process asked the service manager to keep under this name.
-    pub(crate) fn kept(&self, name: &str) -> OwnedFd {
+    pub(crate) fn stored_fd(&self, name: &str) -> OwnedFd {
         loop {
             let mut buffer = [0; 4096];
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -153,7 +153,7 @@ impl Manager {
 }
 
 fn inheritable(fd: impl AsFd) -> OwnedFd {
-    let high = fcntl_dupfd_cloexec(fd, HIGH).unwrap();
+    let high = fcntl_dupfd_cloexec(fd, HIGH_FD).unwrap();
     fcntl_setfd(&high, FdFlags::empty()).unwrap();
     high
 }
@@ -171,7 +171,7 @@ impl Daemon {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    pub(crate) fn ended(&mut self) -> ExitStatus {
+    pub(crate) fn wait_exit(&mut self) -> ExitStatus {
         let log = self.log.clone();
         wait_until("the daemon ends", || {
             self.child.try_wait().unwrap().ok_or_else(|| fs::read_to_string(&log).unwrap_or_default())
@@ -181,7 +181,7 @@ impl Daemon {
     /// Stops the process with SIGTERM, and checks that it ends successfully.
     pub(crate) fn stop(&mut self) {
         self.signal(Signal::TERM);
-        let status = self.ended();
+        let status = self.wait_exit();
         assert!(status.success(), "ended with {status}: {}", self.log_text());
     }
 
@@ -223,7 +223,7 @@ pub(crate) fn threads(pid: Pid, name: &str) -> Vec<i32> {
     for task in &tasks {
         wait_until("the thread has slept once, or has ended", || {
             let status = fs::read_to_string(task.path().join("status")).unwrap_or_default();
-            so(!status.contains("\nvoluntary_ctxt_switches:\t0\n"), status)
+            ensure(!status.contains("\nvoluntary_ctxt_switches:\t0\n"), status)
         });
     }
     let of_name =

@@ -15,7 +15,7 @@ fn position(messages: &[String], what: &str) -> usize {
 fn a_node_is_ready_when_it_serves_and_describes_itself() {
     let manager = Manager::new();
     let address = own_address();
-    let mut daemon = manager.start(Service { args: manager.alone(address), ..Service::default() });
+    let mut daemon = manager.start(Service { args: manager.single_node_args(address), ..Service::default() });
     let messages = manager.messages_until(|message| message == "READY=1");
     let reply = Http::new(address).get("/health/ready").unwrap();
     assert_eq!(reply.status, 200, "after READY=1 clients are served: {reply}");
@@ -23,7 +23,7 @@ fn a_node_is_ready_when_it_serves_and_describes_itself() {
     daemon.signal(Signal::TERM);
     let messages = manager.messages_until(|message| message.contains("closing the storage"));
     assert!(position(&messages, "STOPPING=1") < position(&messages, "STATUS=stopping: "), "{messages:?}");
-    assert!(daemon.ended().success());
+    assert!(daemon.wait_exit().success());
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn a_voter_without_a_majority_is_not_ready_and_is_given_time() {
 #[test]
 fn a_node_that_waits_for_an_operator_is_ready_and_names_the_reason() {
     let manager = Manager::new();
-    let mut args = manager.alone(own_address());
+    let mut args = manager.single_node_args(own_address());
     let rpc = own_address().to_string();
     args.extend(["--set", "cluster.form=init", "--rpc", &rpc].map(str::to_owned));
     let mut daemon = manager.start(Service { args, ..Service::default() });
@@ -112,7 +112,7 @@ fn a_node_that_waits_for_an_operator_is_ready_and_names_the_reason() {
     let log = daemon.log_text();
     assert!(log.contains("run `konsulctl cluster init` on this host"), "{log}");
     daemon.signal(Signal::TERM);
-    assert!(daemon.ended().success(), "{}", daemon.log_text());
+    assert!(daemon.wait_exit().success(), "{}", daemon.log_text());
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn a_reload_is_announced_and_ended_whether_it_is_done_or_refused() {
     let manager = Manager::new();
     let config = manager.path("konsul.toml");
     fs::write(&config, "[http]\nvalue_bytes_max = \"64KiB\"\n").unwrap();
-    let mut args = manager.alone(own_address());
+    let mut args = manager.single_node_args(own_address());
     args.extend(["--config", config.to_str().unwrap()].map(str::to_owned));
     let mut daemon = manager.start(Service { args, ..Service::default() });
     manager.messages_until(|message| message == "READY=1");

@@ -1,6 +1,6 @@
 //! Files and settings that a member needs for its next start.
 
-use crate::admin::{ask, entered, ready};
+use crate::admin::{node_args, ready, send};
 use crate::launch::{Manager, Service};
 
 #[test]
@@ -12,10 +12,10 @@ fn a_member_starts_whatever_became_of_its_join_token_and_stops_without_an_error(
         format!("http.admin_socket={}", socket.display()),
         format!("cluster.join_token_file={}", manager.dir.path().display()),
     ];
-    let args = entered(&manager, &["--set", &set[0]]);
+    let args = node_args(&manager, &["--set", &set[0]]);
     let mut daemon = manager.start(Service { args: args.clone(), ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
-    let (code, body) = ask(&socket, "POST", "/v1/cluster/init");
+    let (code, body) = send(&socket, "POST", "/v1/cluster/init");
     assert_eq!(code, 200, "{body}");
     ready(&socket);
     daemon.stop();

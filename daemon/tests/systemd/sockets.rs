@@ -2,7 +2,7 @@
 
 use crate::launch::{Manager, Service, listener, status};
 use crate::support::own_address;
-use crate::support::wait::uninterrupted;
+use crate::support::wait::retry_on_eintr;
 use crate::support::{Http, net, skip};
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -22,12 +22,13 @@ fn sockets_are_known_by_name_whatever_their_order_and_replace_the_configured_add
     let ask = || resolver.send_to(b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0\x06consul\0\0\x06\0\x01", address).unwrap();
     let result = || {
         let mut reply = [0; 512];
-        uninterrupted(|| resolver.recv(&mut reply)).expect("each query is answered");
+        retry_on_eintr(|| resolver.recv(&mut reply)).expect("each query is answered");
         reply[3] & 0xf
     };
     ask();
     let sockets = vec![("dns", dns.into()), ("http", first.into()), ("rpc", rpc.into()), ("http", second.into())];
-    let mut daemon = manager.start(Service { args: manager.alone(configured), sockets, ..Service::default() });
+    let mut daemon =
+        manager.start(Service { args: manager.single_node_args(configured), sockets, ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
     for address in [a, b] {
         let status = status(address);
@@ -49,7 +50,8 @@ fn sockets_are_known_by_name_whatever_their_order_and_replace_the_configured_add
     // No process runs at this moment.
     ask();
     let sockets = vec![("dns", kept.into())];
-    let mut daemon = manager.start(Service { args: manager.alone(configured), sockets, ..Service::default() });
+    let mut daemon =
+        manager.start(Service { args: manager.single_node_args(configured), sockets, ..Service::default() });
     assert_eq!(result(), 0, "a query that waited in the socket is answered");
     daemon.stop();
 }
@@ -58,7 +60,7 @@ fn sockets_are_known_by_name_whatever_their_order_and_replace_the_configured_add
 fn without_passed_sockets_it_binds_its_own() {
     let manager = Manager::new();
     let configured = own_address();
-    let mut daemon = manager.start(Service { args: manager.alone(configured), ..Service::default() });
+    let mut daemon = manager.start(Service { args: manager.single_node_args(configured), ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
     let listening = status(configured).node.listening;
     assert!(listening.iter().any(|l| l.name == "http" && l.held_by == "konsuld"), "{listening:?}");
@@ -71,7 +73,7 @@ fn clients_connect_by_ipv4_and_ipv6_where_both_wildcards_are_configured() {
     let port = six.local_addr().unwrap().port();
     drop(six);
     let manager = Manager::new();
-    let mut args = manager.alone(SocketAddr::from(([0, 0, 0, 0], port)));
+    let mut args = manager.single_node_args(SocketAddr::from(([0, 0, 0, 0], port)));
     args.extend(["--http".to_owned(), format!("[::]:{port}")]);
     let mut daemon = manager.start(Service { args, ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
@@ -83,14 +85,14 @@ fn clients_connect_by_ipv4_and_ipv6_where_both_wildcards_are_configured() {
 
 #[test]
 fn a_host_without_an_ipv4_address_is_reached_although_its_socket_unit_listens_on_0_0_0_0() {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
     let manager = Manager::new();
     let (http, address) = listener();
     let rpc = TcpListener::bind("0.0.0.0:0").unwrap();
     let port = rpc.local_addr().unwrap().port();
-    let mut args = manager.alone(own_address());
+    let mut args = manager.single_node_args(own_address());
     args.extend(["--rpc".to_owned(), format!("0.0.0.0:{port}"), "--set".to_owned(), "cluster.form=init".to_owned()]);
     let sockets = vec![("http", http.into()), ("rpc", rpc.into())];
     let only_address = Some("2001:db8::1/128");
@@ -113,15 +115,15 @@ fn a_socket_with_an_unknown_name_or_of_the_wrong_kind_ends_the_start_with_a_reas
         ("konsul-http.socket", listener().0.into(), "set FileDescriptorName= in its unit"),
         ("http", udp(), "is a UDP socket, but has to be a listening TCP socket"),
     ] {
-        let args = manager.alone(own_address());
+        let args = manager.single_node_args(own_address());
         let mut daemon = manager.start(Service { args, sockets: vec![(name, socket)], ..Service::default() });
-        assert_eq!(daemon.ended().code(), Some(1));
+        assert_eq!(daemon.wait_exit().code(), Some(1));
         assert!(daemon.log_text().contains(reason), "{}", daemon.log_text());
     }
 }
 
 /// Sends one request on a new connection, and returns the response.
-fn ask(address: SocketAddr, head: &str) -> String {
+fn send(address: SocketAddr, head: &str) -> String {
     let mut stream = TcpStream::connect(address).expect("nothing is refused");
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     stream.write_all(head.as_bytes()).unwrap();
@@ -138,7 +140,7 @@ fn a_restart_fails_no_request() {
     let (held, address) = listener();
     let start = || {
         let sockets = vec![("http", held.try_clone().unwrap().into())];
-        let daemon = manager.start(Service { args: manager.alone(address), sockets, ..Service::default() });
+        let daemon = manager.start(Service { args: manager.single_node_args(address), sockets, ..Service::default() });
         manager.messages_until(|message| message == "READY=1");
         daemon
     };
@@ -151,7 +153,7 @@ fn a_restart_fails_no_request() {
             move || {
                 let mut answered = 0;
                 while !over.load(Ordering::Relaxed) {
-                    let reply = ask(address, &format!("{request}Host: a\r\nConnection: close\r\n\r\n"));
+                    let reply = send(address, &format!("{request}Host: a\r\nConnection: close\r\n\r\n"));
                     assert!(reply.starts_with("HTTP/1.1 200"), "{request:?}: {reply:?}");
                     answered += 1;
                 }

@@ -26,10 +26,11 @@ fn tree(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn whatever_a_node_writes_is_its_users_alone_also_where_the_shell_would_share_it() {
+fn files_of_a_node_are_private_regardless_of_the_umask() {
     let manager = Manager::new();
     let http = own_address();
-    let mut daemon = manager.start(Service { args: manager.alone(http), umask: Some("000"), ..Service::default() });
+    let mut daemon =
+        manager.start(Service { args: manager.single_node_args(http), umask: Some("000"), ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
     let mode = |path: &PathBuf| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     let data = manager.path("data");
@@ -72,12 +73,12 @@ fn a_closed_pipe_changes_neither_the_work_nor_the_exit_code() {
 }
 
 #[test]
-fn a_hangup_while_the_configuration_is_read_has_it_read_again_and_ends_nothing() {
+fn sighup_during_startup_reloads_and_does_not_end_the_process() {
     let manager = Manager::new();
     let pipe = manager.path("konsul.toml");
     assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
     let http = own_address();
-    let args = [manager.alone(http), vec!["--config".to_owned(), pipe.display().to_string()]].concat();
+    let args = [manager.single_node_args(http), vec!["--config".to_owned(), pipe.display().to_string()]].concat();
     let mut daemon = manager.start(Service { args, ..Service::default() });
     // This call returns when the daemon has opened the pipe. The daemon then waits for the content.
     let mut config = File::options().write(true).open(&pipe).unwrap();
@@ -102,11 +103,11 @@ fn an_unusable_path_is_named_with_the_remedy() {
     let elsewhere = "192.0.2.9:8500".parse().unwrap();
     let of_file = ["--node-name", "n1", "--data-dir", file.to_str().unwrap()].map(str::to_owned).into();
     for (args, expected) in [
-        (manager.alone(elsewhere), "listen on 192.0.2.9:8500; this host does not have this address"),
+        (manager.single_node_args(elsewhere), "listen on 192.0.2.9:8500; this host does not have this address"),
         (of_file, "it is a file: use a directory with --data-dir"),
     ] {
         let mut daemon = manager.start(Service { args, ..Service::default() });
-        assert_eq!(daemon.ended().code(), Some(1));
+        assert_eq!(daemon.wait_exit().code(), Some(1));
         assert!(daemon.log_text().contains(expected), "{}", daemon.log_text());
     }
 }

@@ -3,7 +3,7 @@
 use crate::launch::{Daemon, Manager, Service, threads};
 use crate::support::own_address;
 use crate::support::stopped_threads::StoppedThreads;
-use crate::support::wait::uninterrupted;
+use crate::support::wait::retry_on_eintr;
 use crate::support::{Http, mount, skip, wait_until};
 use std::fs;
 use std::net::UdpSocket;
@@ -12,11 +12,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// Equal to the value in the unit.
-const WATCHDOG: Duration = Duration::from_secs(10);
+const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn watched(manager: &Manager) -> Daemon {
-    let environment = vec![("WATCHDOG_USEC", WATCHDOG.as_micros().to_string())];
-    let args = manager.alone(own_address());
+fn start_with_watchdog(manager: &Manager) -> Daemon {
+    let environment = vec![("WATCHDOG_USEC", WATCHDOG_TIMEOUT.as_micros().to_string())];
+    let args = manager.single_node_args(own_address());
     let daemon = manager.start(Service { args, environment, ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
     daemon
@@ -25,7 +25,7 @@ fn watched(manager: &Manager) -> Daemon {
 #[test]
 fn an_idle_node_feeds_the_watchdog() {
     let manager = Manager::new();
-    let mut daemon = watched(&manager);
+    let mut daemon = start_with_watchdog(&manager);
     for _ in 0..3 {
         let messages = manager.messages_until(|message| message == "WATCHDOG=1");
         assert!(!messages.contains(&"WATCHDOG=trigger".to_owned()), "{messages:?}");
@@ -35,23 +35,23 @@ fn an_idle_node_feeds_the_watchdog() {
 
 #[test]
 fn a_stalled_log_writer_is_noticed_without_any_load() {
-    notices("log-writer");
+    assert_stall_detected("log-writer");
 }
 
 #[test]
 fn a_stalled_apply_thread_is_noticed_without_any_load() {
-    notices("apply");
+    assert_stall_detected("apply");
 }
 
 #[test]
 fn a_stalled_raft_core_is_noticed() {
-    notices("raft");
+    assert_stall_detected("raft");
 }
 
 /// Checks that a stalled thread is detected after at most three notifications of the watchdog.
-fn notices(name: &str) {
+fn assert_stall_detected(name: &str) {
     let manager = Manager::new();
-    let mut daemon = watched(&manager);
+    let mut daemon = start_with_watchdog(&manager);
     let process = daemon.pid().as_raw_nonzero().get();
     let mut stopped = threads(daemon.pid(), name);
     assert!(!stopped.is_empty(), "no thread {name}");
@@ -76,7 +76,7 @@ fn notices(name: &str) {
 #[test]
 fn health_checks_are_answered_while_the_threads_of_the_api_stand_still() {
     let (manager, address) = (Manager::new(), own_address());
-    let mut daemon = manager.start(Service { args: manager.alone(address), ..Service::default() });
+    let mut daemon = manager.start(Service { args: manager.single_node_args(address), ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
     let busy = ["http", "large"].map(|name| threads(daemon.pid(), name)).concat();
     assert!(busy.len() >= 2, "{busy:?}");
@@ -92,7 +92,7 @@ fn health_checks_are_answered_while_the_threads_of_the_api_stand_still() {
 /// The disk takes half a minute for a flush, and then continues. A restart would not make it faster.
 #[test]
 fn a_frozen_disk_is_reported_and_stops_neither_reads_nor_the_watchdog() {
-    if let Some(why) = mount::missing() {
+    if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
     }
@@ -102,27 +102,27 @@ fn a_frozen_disk_is_reported_and_stops_neither_reads_nor_the_watchdog() {
     mount::ext4(&disk);
     let _mounted = Mounted { dir: disk.clone() };
     let address = own_address();
-    let mut args = manager.alone(address);
+    let mut args = manager.single_node_args(address);
     args[1] = disk.join("data").to_str().unwrap().to_owned();
     let resolver = own_address();
     args.extend(["--set".to_owned(), format!("dns.listen=[\"{resolver}\"]")]);
-    let environment = vec![("WATCHDOG_USEC", WATCHDOG.as_micros().to_string())];
+    let environment = vec![("WATCHDOG_USEC", WATCHDOG_TIMEOUT.as_micros().to_string())];
     let mut daemon = manager.start(Service { args, environment, ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
     let frozen = mount::freeze(&disk);
-    let writer = std::thread::spawn(move || Http::with_timeout(address, LONG).put("a", "", b"1"));
+    let writer = std::thread::spawn(move || Http::with_timeout(address, LONG_TIMEOUT).put("a", "", b"1"));
     let began = Instant::now();
     let mut messages =
         manager.messages_until(|message| message.contains("slow disk: ") && message.contains(" has waited for"));
-    while began.elapsed() < WATCHDOG * 2 {
+    while began.elapsed() < WATCHDOG_TIMEOUT * 2 {
         for path in ["/v1/kv/a?stale", "/v1/status/leader", "/metrics"] {
-            let reply = Http::with_timeout(address, SHORT).get(path);
+            let reply = Http::with_timeout(address, SHORT_TIMEOUT).get(path);
             reply.unwrap_or_else(|error| panic!("{path} after {:?}: {error}", began.elapsed()));
         }
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        socket.set_read_timeout(Some(SHORT)).unwrap();
+        socket.set_read_timeout(Some(SHORT_TIMEOUT)).unwrap();
         socket.send_to(SOA_OF_CONSUL, resolver).unwrap();
-        uninterrupted(|| socket.recv(&mut [0; 512])).expect("DNS is answered");
+        retry_on_eintr(|| socket.recv(&mut [0; 512])).expect("DNS is answered");
         messages.push(manager.message());
     }
     assert!(!messages.contains(&"WATCHDOG=trigger".to_owned()), "{messages:?}");
@@ -140,9 +140,9 @@ fn a_frozen_disk_is_reported_and_stops_neither_reads_nor_the_watchdog() {
 /// A query for the start of authority of `consul`.
 const SOA_OF_CONSUL: &[u8] = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x06consul\x00\x00\x06\x00\x01";
 /// Much longer than a response takes on a busy machine.
-const SHORT: Duration = Duration::from_secs(2);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer than the flush takes.
-const LONG: Duration = Duration::from_secs(60);
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A mount that is removed when this value is dropped.
 struct Mounted {

@@ -23,6 +23,6 @@ pub(super) const WIDE_TYPES: &[(&str, usize)] = &[
 
 pub(super) const LARGE_TYPES: &[(&str, usize)] = &[];
 
-pub(super) const METHOD_CIRCLES: &[(&str, usize)] = &[("daemon config::Validator", 2)];
+pub(super) const METHOD_CYCLES: &[(&str, usize)] = &[("daemon config::Validator", 2)];
 
-pub(super) const MODULE_CIRCLES: &[(&str, usize)] = &[];
+pub(super) const MODULE_CYCLES: &[(&str, usize)] = &[];

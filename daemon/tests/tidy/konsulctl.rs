@@ -49,7 +49,7 @@ fn a_command_uses_no_submodule_of_another_command() {
     let modules = modules();
     let mut wrong = Vec::new();
     for (module, source) in modules.iter().filter(|(module, _)| module[0] == "cmd" && module.len() > 1) {
-        for (import, line) in paths(&source.product, module) {
+        for (import, line) in paths(&source.non_test_code, module) {
             let Some(used) = import.path.get(..3) else { continue };
             if used[0] == "cmd" && used[1] != module[1] && modules.iter().any(|(known, _)| known == used) {
                 wrong.push(format!("{}:{line}: {}", source.path, used.join("::")));
@@ -64,7 +64,7 @@ fn arguments_prompts_and_results_stay_in_the_commands() {
     let mut wrong = Vec::new();
     for (_, source) in modules().iter().filter(|(module, _)| ENGINES.contains(&module[0].as_str())) {
         for word in ["Args", "Subcommand", "prompt", "output.result", "context.show"] {
-            let lines = words(&source.product, word).map(|at| line_of(&source.product, at));
+            let lines = words(&source.non_test_code, word).map(|at| line_of(&source.non_test_code, at));
             wrong.extend(lines.map(|line| format!("{}:{line}: {word}", source.path)));
         }
     }

@@ -3,7 +3,7 @@
 mod exceptions;
 
 use super::{Source, blank_tests, line_of, module_path, sources, words};
-use exceptions::{LARGE_TYPES, LONG_FUNCTIONS, METHOD_CIRCLES, MODULE_CIRCLES, WIDE_TYPES};
+use exceptions::{LARGE_TYPES, LONG_FUNCTIONS, METHOD_CYCLES, MODULE_CYCLES, WIDE_TYPES};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A longer function has more than one responsibility.
@@ -22,7 +22,7 @@ fn is_test(path: &str) -> bool {
 }
 
 /// `daemon/state/src/kv.rs` → (`daemon/state`, [kv]).
-fn place(path: &str) -> (&str, Vec<String>) {
+fn crate_and_module(path: &str) -> (&str, Vec<String>) {
     let (package, in_src) = path.split_once("src/").unwrap();
     (package.trim_end_matches('/'), module_path(in_src))
 }
@@ -91,8 +91,8 @@ fn check(what: &str, limit: usize, found: &BTreeMap<String, usize>, exceptions: 
 fn functions_are_short() {
     let mut found = BTreeMap::new();
     for source in product() {
-        for (name, start, end) in functions(&source.product) {
-            let lines = line_of(&source.product, end) - line_of(&source.product, start) + 1;
+        for (name, start, end) in functions(&source.non_test_code) {
+            let lines = line_of(&source.non_test_code, end) - line_of(&source.non_test_code, start) + 1;
             let longest = found.entry(format!("{} {name}", source.path)).or_insert(0);
             *longest = lines.max(*longest);
         }
@@ -122,10 +122,10 @@ fn field_count(body: &str) -> usize {
 fn types_have_few_fields() {
     let mut found = BTreeMap::new();
     for source in product() {
-        for at in words(&source.product, "struct") {
-            let name = name_at(source.product[at + "struct".len()..].trim_start());
-            if let (Some(body), end) = extent(&source.product, at) {
-                found.insert(format!("{} {name}", source.path), field_count(&source.product[body..=end]));
+        for at in words(&source.non_test_code, "struct") {
+            let name = name_at(source.non_test_code[at + "struct".len()..].trim_start());
+            if let (Some(body), end) = extent(&source.non_test_code, at) {
+                found.insert(format!("{} {name}", source.path), field_count(&source.non_test_code[body..=end]));
             }
         }
     }
@@ -145,11 +145,11 @@ fn methods() -> BTreeMap<String, Vec<Methods>> {
     let mut types: BTreeMap<String, Vec<Methods>> = BTreeMap::new();
     for source in product() {
         let mut here: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
-        for at in words(&source.product, "impl") {
-            let (Some(body), end) = extent(&source.product, at) else { continue };
-            let header = &source.product[at + "impl".len()..body];
+        for at in words(&source.non_test_code, "impl") {
+            let (Some(body), end) = extent(&source.non_test_code, at) else { continue };
+            let header = &source.non_test_code[at + "impl".len()..body];
             // `impl Trait` in a signature is not an impl block.
-            let begins_line = source.product[..at].ends_with('\n');
+            let begins_line = source.non_test_code[..at].ends_with('\n');
             if !begins_line || words(header, "for").next().is_some() {
                 continue;
             }
@@ -157,11 +157,11 @@ fn methods() -> BTreeMap<String, Vec<Methods>> {
             let header =
                 if header.starts_with('<') { header.split_once("> ").map_or(header, |(_, rest)| rest) } else { header };
             let name = header.split('<').next().unwrap().trim().rsplit("::").next().unwrap();
-            let block = &source.product[body..=end];
+            let block = &source.non_test_code[body..=end];
             let own = functions(block).map(|(name, start, end)| (name.to_owned(), block[start..end].to_owned()));
             here.entry(name.to_owned()).or_default().extend(own);
         }
-        let (package, module) = place(&source.path);
+        let (package, module) = crate_and_module(&source.path);
         let part = module.first().map(String::as_str).unwrap_or_default();
         for (name, methods) in here {
             let methods = Methods { path: source.path.clone(), methods };
@@ -182,7 +182,7 @@ fn types_have_few_methods() {
 type Edges = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns the nodes that are part of a cycle.
-fn in_circles(edges: &Edges) -> Vec<&String> {
+fn in_cycles(edges: &Edges) -> Vec<&String> {
     let reaches = |from: &String| {
         let (mut seen, mut pending) = (BTreeSet::new(), vec![from]);
         while let Some(at) = pending.pop() {
@@ -194,7 +194,7 @@ fn in_circles(edges: &Edges) -> Vec<&String> {
 }
 
 #[test]
-fn methods_in_different_files_do_not_call_each_other_in_a_circle() {
+fn methods_in_different_files_do_not_call_each_other_in_a_cycle() {
     let mut found = BTreeMap::new();
     for (name, files) in methods() {
         let mut edges = Edges::new();
@@ -205,9 +205,9 @@ fn methods_in_different_files_do_not_call_each_other_in_a_circle() {
             let uses = files.iter().filter(|to| to.path != from.path && to.methods.keys().any(calls));
             edges.insert(from.path.clone(), uses.map(|to| to.path.clone()).collect());
         }
-        found.insert(name, in_circles(&edges).len());
+        found.insert(name, in_cycles(&edges).len());
     }
-    check("files whose methods of one type call each other in a circle", 0, &found, METHOD_CIRCLES);
+    check("files whose methods of one type call each other in a circle", 0, &found, METHOD_CYCLES);
 }
 
 /// A complete path, and the name that it has in the module that imports it.
@@ -300,7 +300,7 @@ struct Package {
 
 impl Package {
     /// Returns the module that defines the item at this path. A path may lead through modules that only hand the name on.
-    fn home(&self, path: &[String]) -> Vec<String> {
+    fn defining_module(&self, path: &[String]) -> Vec<String> {
         let mut path = path.to_vec();
         // More steps than this are a name that is imported from itself.
         for _ in 0..8 {
@@ -316,22 +316,22 @@ impl Package {
 }
 
 #[test]
-fn modules_do_not_use_each_other_in_a_circle() {
+fn modules_do_not_use_each_other_in_a_cycle() {
     let sources = product();
     let mut packages: BTreeMap<&str, Package> = BTreeMap::new();
     for source in &sources {
-        let (package, module) = place(&source.path);
+        let (package, module) = crate_and_module(&source.path);
         let package = packages.entry(package).or_default();
-        let imports = imports(&source.product, &module).into_iter();
+        let imports = imports(&source.non_test_code, &module).into_iter();
         package.imports.extend(imports.map(|import| ((module.clone(), import.name), import.path)));
         package.modules.insert(module);
     }
     // Imports between the child modules of one parent, including those of their descendants.
     let mut parents: BTreeMap<String, Edges> = BTreeMap::new();
     for source in &sources {
-        let (package, module) = place(&source.path);
-        for (import, _) in paths(&source.product, &module) {
-            let used = packages[package].home(&import.path);
+        let (package, module) = crate_and_module(&source.path);
+        for (import, _) in paths(&source.non_test_code, &module) {
+            let used = packages[package].defining_module(&import.path);
             let common = module.iter().zip(&used).take_while(|(a, b)| a == b).count();
             let (Some(from), Some(to)) = (module.get(common), used.get(common)) else { continue };
             let parent = format!("{package} {}", module[..common].join("::"));
@@ -341,14 +341,14 @@ fn modules_do_not_use_each_other_in_a_circle() {
     assert!(parents.len() > 20, "found {} modules with parts that use each other", parents.len());
     if std::env::var_os("TIDY_SHOW").is_some() {
         for (parent, edges) in &parents {
-            let circle = in_circles(edges);
+            let circle = in_cycles(edges);
             let inside =
                 |used: &BTreeSet<String>| used.iter().filter(|to| circle.contains(to)).cloned().collect::<Vec<_>>();
             circle.iter().for_each(|from| println!("{parent}: {from} uses {:?}", inside(&edges[*from])));
         }
     }
-    let found = parents.iter().map(|(parent, edges)| (parent.clone(), in_circles(edges).len())).collect();
-    check("modules in a circle", 0, &found, MODULE_CIRCLES);
+    let found = parents.iter().map(|(parent, edges)| (parent.clone(), in_cycles(edges).len())).collect();
+    check("modules in a circle", 0, &found, MODULE_CYCLES);
 }
 
 fn module(path: &str) -> Vec<String> {
@@ -365,7 +365,7 @@ fn a_group_of_imports_is_several_paths() {
 }
 
 #[test]
-fn a_name_that_other_modules_hand_on_is_found_where_it_is_defined() {
+fn a_reexport_is_resolved_to_its_definition() {
     let mut package = Package::default();
     for (path, code) in [("", "pub use a::{B, c as d};"), ("a", "pub use b::B; use std::fmt;"), ("a::b", "")] {
         let path = if path.is_empty() { Vec::new() } else { module(path) };
@@ -373,7 +373,7 @@ fn a_name_that_other_modules_hand_on_is_found_where_it_is_defined() {
         package.imports.extend(imports.map(|import| ((path.clone(), import.name), import.path)));
         package.modules.insert(path);
     }
-    let home = |path: &str| package.home(&module(path)).join("::");
+    let home = |path: &str| package.defining_module(&module(path)).join("::");
     assert_eq!(["B", "a::B::new", "d", "a::fmt", "E"].map(home), ["a::b", "a::b", "a", "a", ""]);
 }
 

@@ -25,11 +25,11 @@ fn http_has_few_modules() {
 }
 
 #[test]
-fn routes_are_defined_in_their_wing() {
+fn routes_are_defined_in_the_routes_module() {
     let mut wrong = Vec::new();
     for (module, source) in daemon_sources() {
         let may_define = matches!(part_of_http(&module), Some("route" | "router" | "routes"));
-        if !may_define && words(&source.product, "RouteBuilder").next().is_some() {
+        if !may_define && words(&source.non_test_code, "RouteBuilder").next().is_some() {
             wrong.push(source.path);
         }
     }
@@ -37,11 +37,11 @@ fn routes_are_defined_in_their_wing() {
 }
 
 #[test]
-fn each_wing_uses_only_what_its_row_in_the_architecture_names() {
+fn each_part_of_http_imports_only_what_the_architecture_allows() {
     let mut wrong = Vec::new();
     for (module, source) in daemon_sources() {
         let Some(own) = part_of_http(&module) else { continue };
-        for (import, line) in paths(&source.product, &module) {
+        for (import, line) in paths(&source.non_test_code, &module) {
             let Some(used) = part_of_http(&import.path) else { continue };
             let reaches_into_routes = used == "routes" && !CALLERS_OF_ROUTES.contains(&own);
             let leaves_the_proxy = own == "proxy" && !BELOW_THE_PROXY.contains(&used);

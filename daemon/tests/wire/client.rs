@@ -21,30 +21,30 @@ pub(crate) struct Request {
 
 /// The response to a request.
 #[derive(Debug, Default)]
-pub(crate) struct Answer {
+pub(crate) struct RawResponse {
     pub(crate) status: u16,
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Vec<u8>,
 }
 
 /// Longer than the wait of any recorded query.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Answer {
+impl RawResponse {
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
 }
 
 /// Sends one GET request.
-pub(crate) fn get(address: Address, path: &str) -> io::Result<Answer> {
+pub(crate) fn get(address: Address, path: &str) -> io::Result<RawResponse> {
     send(address, &Request { method: "GET".to_owned(), path: path.to_owned(), ..Request::default() })
 }
 
 /// Sends one request on a new connection.
-pub(crate) fn send(address: Address, request: &Request) -> io::Result<Answer> {
+pub(crate) fn send(address: Address, request: &Request) -> io::Result<RawResponse> {
     let mut stream = TcpStream::connect(address.0)?;
-    stream.set_read_timeout(Some(SILENCE_MAX))?;
+    stream.set_read_timeout(Some(READ_TIMEOUT))?;
     let mut head = format!("{} {} HTTP/1.1\r\nHost: {}\r\nAccept: */*\r\n", request.method, request.path, address.0);
     for (name, value) in &request.headers {
         head += &format!("{name}: {value}\r\n");
@@ -79,31 +79,31 @@ fn send_chunked(stream: &mut TcpStream, body: &[u8]) -> io::Result<()> {
 }
 
 /// Reads the next response on a connection.
-pub(crate) fn receive(from: &mut BufReader<TcpStream>, without_body: bool) -> io::Result<Answer> {
-    let mut answer = Answer::default();
+pub(crate) fn receive(from: &mut BufReader<TcpStream>, without_body: bool) -> io::Result<RawResponse> {
+    let mut response = RawResponse::default();
     let first = line(from)?;
     let status = first.split(' ').nth(1).and_then(|status| status.parse().ok());
-    answer.status = status.ok_or_else(|| io::Error::other(format!("no status in {first:?}")))?;
+    response.status = status.ok_or_else(|| io::Error::other(format!("no status in {first:?}")))?;
     loop {
         let line = line(from)?;
         let Some((name, value)) = line.split_once(':') else {
             break;
         };
-        answer.headers.push((name.to_owned(), value.trim().to_owned()));
+        response.headers.push((name.to_owned(), value.trim().to_owned()));
     }
     if without_body {
-        return Ok(answer);
+        return Ok(response);
     }
-    let length = answer.header("Content-Length").and_then(|length| length.parse().ok());
-    if answer.header("Transfer-Encoding").is_some() {
-        answer.body = chunks(from)?;
+    let length = response.header("Content-Length").and_then(|length| length.parse().ok());
+    if response.header("Transfer-Encoding").is_some() {
+        response.body = chunks(from)?;
     } else if let Some(length) = length {
-        answer.body = vec![0; length];
-        from.read_exact(&mut answer.body)?;
+        response.body = vec![0; length];
+        from.read_exact(&mut response.body)?;
     } else {
-        from.read_to_end(&mut answer.body)?;
+        from.read_to_end(&mut response.body)?;
     }
-    Ok(answer)
+    Ok(response)
 }
 
 fn chunks(from: &mut BufReader<TcpStream>) -> io::Result<Vec<u8>> {

@@ -37,7 +37,7 @@ const AREAS: [(&str, &str); 7] = [
 ];
 
 /// An election takes a second, and longer on a busy machine.
-const START_MAX: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running node, killed when dropped.
 struct Node {
@@ -67,9 +67,9 @@ impl Node {
     }
 
     fn wait_until_ready(&self) {
-        let end = Instant::now() + START_MAX;
-        while !client::get(self.address, "/health/ready").is_ok_and(|answer| answer.status == 200) {
-            assert!(Instant::now() < end, "konsuld is not ready after {START_MAX:?}");
+        let end = Instant::now() + START_TIMEOUT;
+        while !client::get(self.address, "/health/ready").is_ok_and(|response| response.status == 200) {
+            assert!(Instant::now() < end, "konsuld is not ready after {START_TIMEOUT:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -107,8 +107,8 @@ fn recorded_requests_are_answered_as_consul_answered_them() {
             .iter()
             .fold(text.to_owned(), |text, end| text.replace(&format!("127.0.0.1:1{end}"), &format!("{server}{end}")))
     };
-    let asked: usize = AREAS.iter().map(|(area, text)| assert_answers(address, area, &aimed(text))).sum();
-    assert!(asked > 150, "only {asked} steps were asked");
+    let requested: usize = AREAS.iter().map(|(area, text)| assert_responses(address, area, &aimed(text))).sum();
+    assert!(requested > 150, "only {requested} steps were asked");
 }
 
 #[test]
@@ -118,8 +118,9 @@ fn keys_on_a_node_that_does_not_lead_are_answered_as_consul_answered_them() {
     for at in cluster.followers().into_iter().take(1) {
         // The recording begins with an empty store. The keys that it leaves behind are deleted.
         let address = Address(cluster.nodes[at].http);
-        let asked = assert_answers(address, "kv", AREAS.iter().find(|(area, _)| *area == "kv").expect("an area").1);
-        assert!(asked > 80, "only {asked} steps were asked");
+        let requested =
+            assert_responses(address, "kv", AREAS.iter().find(|(area, _)| *area == "kv").expect("an area").1);
+        assert!(requested > 80, "only {requested} steps were asked");
         let everything = client::Request {
             method: "DELETE".to_owned(),
             path: "/v1/kv/?recurse".to_owned(),
@@ -132,20 +133,20 @@ fn keys_on_a_node_that_does_not_lead_are_answered_as_consul_answered_them() {
 }
 
 /// Replays every step of an area that is not skipped, and returns the number of these steps.
-fn assert_answers(address: Address, area: &str, text: &str) -> usize {
+fn assert_responses(address: Address, area: &str, text: &str) -> usize {
     let recording: Value = serde_json::from_str(text).expect("a recording is JSON");
     let mut replay = Replay::discover(address);
-    let (mut failures, mut asked) = (Vec::new(), 0);
+    let (mut failures, mut requested) = (Vec::new(), 0);
     for step in recording["steps"].as_array().expect("a recording has steps") {
         let id = step["id"].as_str().unwrap_or_default();
         if let Some(Exception::Skipped { .. }) = exceptions::of(id) {
             continue;
         }
-        asked += usize::from(!id.is_empty());
+        requested += usize::from(!id.is_empty());
         failures.extend(replay.step(step));
     }
-    assert!(failures.is_empty(), "{} of {asked} steps of {area} differ:\n{}", failures.len(), failures.join("\n"));
-    asked
+    assert!(failures.is_empty(), "{} of {requested} steps of {area} differ:\n{}", failures.len(), failures.join("\n"));
+    requested
 }
 
 #[test]

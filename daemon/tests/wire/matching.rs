@@ -7,8 +7,8 @@
 use serde_json::Value;
 
 /// Returns every difference with its place.
-pub(crate) fn differences(expected: &Value, found: &Value, place: &str) -> Vec<String> {
-    let differs = || vec![format!("{place}: expected {expected}, found {found}")];
+pub(crate) fn differences(expected: &Value, found: &Value, path: &str) -> Vec<String> {
+    let differs = || vec![format!("{path}: expected {expected}, found {found}")];
     let unless = |right: bool| if right { Vec::new() } else { differs() };
     match expected {
         Value::String(text) => match text.as_str() {
@@ -23,26 +23,26 @@ pub(crate) fn differences(expected: &Value, found: &Value, place: &str) -> Vec<S
             let mut all = Vec::new();
             for (name, value) in expected.iter().filter(|(name, _)| *name != "...") {
                 match found.get(name) {
-                    Some(found) => all.extend(differences(value, found, &format!("{place}.{name}"))),
-                    None => all.push(format!("{place}.{name}: missing")),
+                    Some(found) => all.extend(differences(value, found, &format!("{path}.{name}"))),
+                    None => all.push(format!("{path}.{name}: missing")),
                 }
             }
             if !expected.contains_key("...") {
                 let further = found.keys().filter(|name| !expected.contains_key(*name));
-                all.extend(further.map(|name| format!("{place}.{name}: unexpected")));
+                all.extend(further.map(|name| format!("{path}.{name}: unexpected")));
             }
             all
         }
         Value::Array(expected) => {
             let Value::Array(found) = found else { return differs() };
-            elements(expected, found, place).unwrap_or_else(differs)
+            elements(expected, found, path).unwrap_or_else(differs)
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => unless(expected == found),
     }
 }
 
 /// Returns `None` if the arrays differ as a whole.
-fn elements(expected: &[Value], found: &[Value], place: &str) -> Option<Vec<String>> {
+fn elements(expected: &[Value], found: &[Value], path: &str) -> Option<Vec<String>> {
     if expected.first().is_some_and(|first| first == "<set>") {
         let sorted = |values: &[Value]| {
             let mut texts: Vec<String> = values.iter().map(Value::to_string).collect();
@@ -59,7 +59,7 @@ fn elements(expected: &[Value], found: &[Value], place: &str) -> Option<Vec<Stri
         return None;
     }
     let pairs = expected.iter().zip(found).enumerate();
-    Some(pairs.flat_map(|(n, (expected, found))| differences(expected, found, &format!("{place}[{n}]"))).collect())
+    Some(pairs.flat_map(|(n, (expected, found))| differences(expected, found, &format!("{path}[{n}]"))).collect())
 }
 
 const PLACEHOLDERS: [&str; 6] = ["<uuid>", "<uint>", "<string>", "<duration>", "<timestamp>", "<hex>"];
@@ -76,10 +76,10 @@ pub(crate) fn text_matches(pattern: &str, text: &str) -> bool {
     let pattern = &pattern[at + placeholder.len()..];
     // Tries the longest value of the placeholder first, then shorter ones.
     let ends = (0..=rest.len()).rev().filter(|end| rest.is_char_boundary(*end));
-    ends.into_iter().any(|end| fills(placeholder, &rest[..end]) && text_matches(pattern, &rest[end..]))
+    ends.into_iter().any(|end| matches_placeholder(placeholder, &rest[..end]) && text_matches(pattern, &rest[end..]))
 }
 
-fn fills(placeholder: &str, text: &str) -> bool {
+fn matches_placeholder(placeholder: &str, text: &str) -> bool {
     let all = |allowed: fn(char) -> bool| !text.is_empty() && text.chars().all(allowed);
     match placeholder {
         "<uuid>" => {
@@ -122,7 +122,7 @@ fn placeholders_stand_for_their_values_only() {
 }
 
 #[test]
-fn arrays_and_objects_are_compared_as_the_marks_say() {
+fn arrays_and_objects_are_compared_according_to_their_markers() {
     let same = |expected: &str, found: &str| {
         let value = |text: &str| -> Value { serde_json::from_str(text).expect("JSON") };
         differences(&value(expected), &value(found), "$").is_empty()

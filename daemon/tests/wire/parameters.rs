@@ -1,6 +1,6 @@
 //! The parameters and fields in the API documentation of Consul 2.1 that Konsul lacks. Each one is refused, or the manual names it.
 
-use crate::support::{Cluster, Node, Reply, ask, konsulctl};
+use crate::support::{Cluster, Node, Reply, konsulctl, send_as};
 use serde_json::{Value, json};
 
 const MANUAL: &str = include_str!("../../docs/compatibility.md");
@@ -17,7 +17,7 @@ const REFUSED_PARAMETERS: [(&str, &str, &str, &str); 7] = [
 ];
 
 /// Each row has a request, the path of a field in its body, a value that is refused, and one that means nothing.
-const REFUSED_MEMBERS: [(&str, &str, &str, &str); 22] = [
+const REFUSED_FIELDS: [(&str, &str, &str, &str); 22] = [
     ("PUT agent/service/register", "Ports", r#"[{"name":"http","port":80}]"#, "[]"),
     ("PUT agent/service/register", "AI", r#"{"Role":"mcp-server"}"#, "{}"),
     ("PUT agent/service/register", "Kind", r#""mesh-gateway""#, r#""""#),
@@ -62,10 +62,10 @@ struct Server {
 impl Server {
     fn start() -> Server {
         let cluster = Cluster::start(1);
-        let root = konsulctl::done(&cluster.nodes[0], "acl enable");
+        let root = konsulctl::run_ok(&cluster.nodes[0], "acl enable");
         let server = Server { cluster, root };
         for request in ["PUT catalog/register", "POST query", "PUT event/fire/deploy"] {
-            let reply = server.ask(request, &body(request, "web").to_string());
+            let reply = server.send(request, &body(request, "web").to_string());
             assert_eq!(reply.status, 200, "{request}: {reply}");
         }
         server
@@ -75,12 +75,12 @@ impl Server {
         &self.cluster.nodes[0]
     }
 
-    fn ask(&self, request: &str, body: &str) -> Reply {
-        ask(self.node(), &self.root, &request.replacen(' ', " /v1/", 1), body)
+    fn send(&self, request: &str, body: &str) -> Reply {
+        send_as(self.node(), &self.root, &request.replacen(' ', " /v1/", 1), body)
     }
 
     fn assert_no_effect(&self, request: &str, name: &str, value: &str) {
-        let [with, without] = [&format!("{request}?{name}={value}"), request].map(|request| self.ask(request, ""));
+        let [with, without] = [&format!("{request}?{name}={value}"), request].map(|request| self.send(request, ""));
         assert_eq!((with.status, with.text()), (without.status, without.text()), "{request}?{name}={value}");
     }
 }
@@ -104,18 +104,18 @@ fn assert_names(reply: &Reply, name: &str) {
 fn a_parameter_of_consul_is_honoured_or_refused_or_named_in_the_manual() {
     let server = Server::start();
     for (request, name, refused, nothing) in REFUSED_PARAMETERS {
-        assert_names(&server.ask(&format!("{request}?{name}={refused}"), ""), name);
+        assert_names(&server.send(&format!("{request}?{name}={refused}"), ""), name);
         server.assert_no_effect(request, name, nothing);
     }
-    for (row, (request, path, refused, nothing)) in REFUSED_MEMBERS.into_iter().enumerate() {
+    for (row, (request, path, refused, nothing)) in REFUSED_FIELDS.into_iter().enumerate() {
         let with = |value: &str| {
             let mut body = body(request, &format!("with{row}"));
             *path.split('.').fold(&mut body, |object, name| &mut object[name]) = serde_json::from_str(value).unwrap();
-            server.ask(request, &body.to_string())
+            server.send(request, &body.to_string())
         };
         // Some errors name the field in the singular.
         assert_names(&with(refused), path.rsplit('.').next().unwrap().trim_end_matches('s'));
-        let without = server.ask(request, &body(request, &format!("without{row}")).to_string());
+        let without = server.send(request, &body(request, &format!("without{row}")).to_string());
         let accepted = with(nothing);
         assert!(accepted.status == without.status && accepted.status != 400, "{request} {path}: {accepted}");
     }
@@ -128,7 +128,7 @@ fn a_parameter_of_consul_is_honoured_or_refused_or_named_in_the_manual() {
     let metrics = server.node().client().request_with("GET", "/v1/agent/metrics", &headers, b"").unwrap();
     assert!(metrics.text().starts_with("# "), "the format of Prometheus: {metrics}");
     let id = "11111111-aaaa-4aaa-8aaa-111111111111";
-    server.ask("PUT catalog/register", &json!({ "Node": "h2", "ID": id, "Address": "10.0.0.2" }).to_string());
-    let by_id = server.ask("PUT txn", &json!([{ "Node": { "Verb": "get", "Node": { "ID": id } } }]).to_string());
+    server.send("PUT catalog/register", &json!({ "Node": "h2", "ID": id, "Address": "10.0.0.2" }).to_string());
+    let by_id = server.send("PUT txn", &json!([{ "Node": { "Verb": "get", "Node": { "ID": id } } }]).to_string());
     assert_eq!(by_id.json::<Value>()["Results"][0]["Node"]["Node"], "h2", "{by_id}");
 }

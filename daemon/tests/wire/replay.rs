@@ -1,9 +1,9 @@
 //! Replays recorded steps: fills in values of earlier responses, sends the request, waits, and compares the response.
 
-use crate::client::{self, Address, Answer, Request};
+use crate::client::{self, Address, RawResponse, Request};
 use crate::exceptions::{self, Exception};
 use crate::matching;
-use crate::support::wait::{so, wait_until};
+use crate::support::wait::{ensure, wait_until};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -21,20 +21,20 @@ pub(crate) struct Replay {
     address: Address,
     variables: BTreeMap<String, Value>,
     /// Pending requests by name, each with its step.
-    waiting: BTreeMap<String, (JoinHandle<io::Result<Timed>>, Value)>,
+    waiting: BTreeMap<String, (JoinHandle<io::Result<TimedResponse>>, Value)>,
 }
 
 /// A response, and the time until it arrived in seconds.
-struct Timed {
-    answer: Answer,
+struct TimedResponse {
+    response: RawResponse,
     seconds: f64,
 }
 
 impl Replay {
     /// Reads the properties of the server that the recordings refer to.
     pub(crate) fn discover(address: Address) -> Replay {
-        let answer = client::get(address, "/v1/agent/self").expect("ask the server what it is");
-        let described: Value = serde_json::from_slice(&answer.body).expect("it describes itself in JSON");
+        let response = client::get(address, "/v1/agent/self").expect("ask the server what it is");
+        let described: Value = serde_json::from_slice(&response.body).expect("it describes itself in JSON");
         let names = [("node", "NodeName"), ("dc", "Datacenter"), ("nodeid", "NodeID")];
         let variables = names.map(|(variable, member)| (variable.to_owned(), described["Config"][member].clone()));
         Replay { address, variables: variables.into(), waiting: BTreeMap::new() }
@@ -64,12 +64,12 @@ impl Replay {
         if let Some(name) = step["async"].as_str() {
             let thread = std::thread::spawn(move || timed(address, &request));
             wait_until("the query waits", || {
-                so(thread.is_finished() || self.has_blocking_query(), "it has not arrived")
+                ensure(thread.is_finished() || self.has_blocking_query(), "it has not arrived")
             });
             self.waiting.insert(name.to_owned(), (thread, step.clone()));
             return Vec::new();
         }
-        match self.ask(step, &request) {
+        match self.send(step, &request) {
             Ok(timed) => self.compare(step, &timed),
             Err(error) => vec![failure(step, &error.to_string())],
         }
@@ -82,7 +82,7 @@ impl Replay {
     }
 
     /// Sends the request. If the step waits for a state, the request is repeated for a while.
-    fn ask(&self, step: &Value, request: &Request) -> io::Result<Timed> {
+    fn send(&self, step: &Value, request: &Request) -> io::Result<TimedResponse> {
         let end = Instant::now() + Duration::from_millis(step["retry_ms"].as_u64().unwrap_or(0));
         loop {
             let timed = timed(self.address, request)?;
@@ -99,11 +99,12 @@ impl Replay {
     fn request(&self, step: &Value) -> Result<Request, String> {
         let recorded = &step["request"];
         let headers = recorded["headers"].as_object().into_iter().flatten();
-        let headers = headers.map(|(name, value)| Ok((name.clone(), self.filled(value.as_str().unwrap_or_default())?)));
+        let headers =
+            headers.map(|(name, value)| Ok((name.clone(), self.substitute(value.as_str().unwrap_or_default())?)));
         Ok(Request {
             method: recorded["method"].as_str().ok_or("a request has a method")?.to_owned(),
             path: self
-                .filled(recorded["path"].as_str().ok_or("a request has a path")?)?
+                .substitute(recorded["path"].as_str().ok_or("a request has a path")?)?
                 .replace(WAIT_RECORDED, WAIT_REPLAYED),
             headers: headers.collect::<Result<_, String>>()?,
             body: self.body(recorded)?,
@@ -114,10 +115,10 @@ impl Replay {
     fn body(&self, recorded: &Value) -> Result<Option<Vec<u8>>, String> {
         let decode = |text: &str| STANDARD.decode(text).map_err(|error| error.to_string());
         if let Some(json) = recorded.get("json") {
-            return Ok(Some(spaced(&self.filled_json(json)?)));
+            return Ok(Some(spaced_json(&self.substitute_json(json)?)));
         }
         if let Some(text) = recorded["text"].as_str() {
-            return Ok(Some(self.filled(text)?.into_bytes()));
+            return Ok(Some(self.substitute(text)?.into_bytes()));
         }
         if let Some(text) = recorded["b64"].as_str() {
             return decode(text).map(Some);
@@ -143,7 +144,7 @@ impl Replay {
     }
 
     /// Returns the text with the value of every `{{variable}}`.
-    fn filled(&self, text: &str) -> Result<String, String> {
+    fn substitute(&self, text: &str) -> Result<String, String> {
         let mut parts = text.split("{{");
         let mut out = parts.next().unwrap_or_default().to_owned();
         for part in parts {
@@ -155,47 +156,48 @@ impl Replay {
     }
 
     /// Replaces `"{{=variable}}"` by a number.
-    fn filled_json(&self, value: &Value) -> Result<Value, String> {
+    fn substitute_json(&self, value: &Value) -> Result<Value, String> {
         Ok(match value {
             Value::String(text) => match text.strip_prefix("{{=").and_then(|rest| rest.strip_suffix("}}")) {
                 Some(name) => {
                     let number: u64 = self.variable(name)?.parse().map_err(|_| format!("{name} is no number"))?;
                     number.into()
                 }
-                None => self.filled(text)?.into(),
+                None => self.substitute(text)?.into(),
             },
             Value::Array(values) => {
-                Value::Array(values.iter().map(|value| self.filled_json(value)).collect::<Result<_, _>>()?)
+                Value::Array(values.iter().map(|value| self.substitute_json(value)).collect::<Result<_, _>>()?)
             }
             Value::Object(members) => {
-                let filled = members.iter().map(|(name, value)| Ok((self.filled(name)?, self.filled_json(value)?)));
+                let filled =
+                    members.iter().map(|(name, value)| Ok((self.substitute(name)?, self.substitute_json(value)?)));
                 Value::Object(filled.collect::<Result<_, String>>()?)
             }
             Value::Null | Value::Bool(_) | Value::Number(_) => value.clone(),
         })
     }
 
-    fn compare(&mut self, step: &Value, timed: &Timed) -> Vec<String> {
+    fn compare(&mut self, step: &Value, timed: &TimedResponse) -> Vec<String> {
         let id = step["id"].as_str().unwrap_or_default();
         if let Some(Exception::Status { status, .. }) = exceptions::of(id)
-            && status == timed.answer.status
+            && status == timed.response.status
         {
             return Vec::new();
         }
         let mut all = self.capture(step, timed);
-        all.extend(self.answer(&step["response"], &timed.answer));
+        all.extend(self.response_differences(&step["response"], &timed.response));
         for assertion in step["assert"].as_array().into_iter().flatten() {
             all.extend(self.assertion(assertion.as_array().expect("an assertion is an array"), timed));
         }
         all.into_iter().map(|difference| failure(step, &difference)).collect()
     }
 
-    fn capture(&mut self, step: &Value, timed: &Timed) -> Vec<String> {
+    fn capture(&mut self, step: &Value, timed: &TimedResponse) -> Vec<String> {
         let mut missing = Vec::new();
         for (name, from) in step["capture"].as_object().into_iter().flatten() {
             let from = from.as_str().unwrap_or_default();
             let value = match from {
-                "base64:body" => Some(STANDARD.encode(&timed.answer.body).into()),
+                "base64:body" => Some(STANDARD.encode(&timed.response.body).into()),
                 from => self.value(&Value::from(from), timed),
             };
             match value {
@@ -206,7 +208,7 @@ impl Replay {
         missing
     }
 
-    fn answer(&self, expected: &Value, found: &Answer) -> Vec<String> {
+    fn response_differences(&self, expected: &Value, found: &RawResponse) -> Vec<String> {
         let mut all = Vec::new();
         if expected["status"] != found.status {
             let text = String::from_utf8_lossy(&found.body);
@@ -214,7 +216,7 @@ impl Replay {
             all.push(format!("status: expected {}, found {}: {start}", expected["status"], found.status));
         }
         for (name, value) in expected["headers"].as_object().into_iter().flatten() {
-            let wanted = self.filled(value.as_str().unwrap_or_default()).unwrap_or_else(|missing| missing);
+            let wanted = self.substitute(value.as_str().unwrap_or_default()).unwrap_or_else(|missing| missing);
             match found.header(name) {
                 Some(value) if matching::text_matches(&wanted, value) => {}
                 found => all.push(format!("header {name}: expected {wanted:?}, found {found:?}")),
@@ -229,19 +231,19 @@ impl Replay {
         all
     }
 
-    fn body_differences(&self, expected: &Value, found: &Answer) -> Vec<String> {
+    fn body_differences(&self, expected: &Value, found: &RawResponse) -> Vec<String> {
         let text = String::from_utf8_lossy(&found.body);
         if let Some(json) = expected.get("json") {
             let Ok(found) = serde_json::from_str::<Value>(&text) else {
                 return vec![format!("no JSON: {text:?}")];
             };
-            return match self.filled_json(json) {
+            return match self.substitute_json(json) {
                 Ok(expected) => matching::differences(&expected, &found, "$"),
                 Err(missing) => vec![missing],
             };
         }
         if let Some(wanted) = expected["text"].as_str() {
-            let wanted = self.filled(wanted).unwrap_or_else(|missing| missing);
+            let wanted = self.substitute(wanted).unwrap_or_else(|missing| missing);
             let same = wanted == "<any>" || matching::text_matches(&wanted, &text);
             return if same { Vec::new() } else { vec![format!("body: expected {wanted:?}, found {text:?}")] };
         }
@@ -255,7 +257,7 @@ impl Replay {
     }
 
     /// Returns the reason why `[operator, left, right]` does not hold.
-    fn assertion(&self, assertion: &[Value], timed: &Timed) -> Option<String> {
+    fn assertion(&self, assertion: &[Value], timed: &TimedResponse) -> Option<String> {
         let [operator, left, right] = assertion else {
             return Some(format!("bad assertion {assertion:?}"));
         };
@@ -288,31 +290,31 @@ impl Replay {
     }
 
     /// Returns the value of one side of an assertion.
-    fn value(&self, side: &Value, timed: &Timed) -> Option<Value> {
+    fn value(&self, side: &Value, timed: &TimedResponse) -> Option<Value> {
         let Value::String(text) = side else {
             return Some(side.clone());
         };
         if let Some(pointer) = text.strip_prefix("body:") {
-            let body: Value = serde_json::from_slice(&timed.answer.body).ok()?;
+            let body: Value = serde_json::from_slice(&timed.response.body).ok()?;
             return body.pointer(pointer).cloned();
         }
         if let Some(name) = text.strip_prefix("header:") {
-            let value = timed.answer.header(name)?;
+            let value = timed.response.header(name)?;
             return Some(value.parse::<u64>().map_or_else(|_| value.into(), Value::from));
         }
         match text.as_str() {
             "elapsed" => Some(timed.seconds.into()),
-            "status" => Some(timed.answer.status.into()),
+            "status" => Some(timed.response.status.into()),
             text => match text.strip_prefix("{{").and_then(|rest| rest.strip_suffix("}}")) {
                 Some(name) => self.variables.get(name).cloned(),
-                None => self.filled(text).ok().map(Value::from),
+                None => self.substitute(text).ok().map(Value::from),
             },
         }
     }
 }
 
 /// Formats JSON with a space after each comma and colon, like the recorder, so that the recorded lengths are correct.
-fn spaced(value: &Value) -> Vec<u8> {
+fn spaced_json(value: &Value) -> Vec<u8> {
     let compact = value.to_string();
     let (mut out, mut in_string, mut escaped) = (Vec::new(), false, false);
     for byte in compact.bytes() {
@@ -328,10 +330,10 @@ fn spaced(value: &Value) -> Vec<u8> {
     out
 }
 
-fn timed(address: Address, request: &Request) -> io::Result<Timed> {
+fn timed(address: Address, request: &Request) -> io::Result<TimedResponse> {
     let begun = Instant::now();
-    let answer = client::send(address, request)?;
-    Ok(Timed { answer, seconds: begun.elapsed().as_secs_f64() })
+    let response = client::send(address, request)?;
+    Ok(TimedResponse { response, seconds: begun.elapsed().as_secs_f64() })
 }
 
 fn failure(step: &Value, text: &str) -> String {

@@ -1,7 +1,7 @@
 //! Requests of current clients that the recordings lack, sent to one server.
 
 use crate::Node;
-use crate::client::{self, Address, Answer, Request};
+use crate::client::{self, Address, RawResponse, Request};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
@@ -15,7 +15,7 @@ fn requests_of_todays_clients_are_answered_as_consul_answers_them() {
     let node = Node::start_with(&["node.meta=zone=z1"]);
     let server = Server(node.address);
     server.refuses_parts_that_do_not_exist();
-    server.takes_null_for_nothing();
+    server.treats_null_as_absent();
     server.selects_and_orders_services();
     server.reaches_every_id();
     server.runs_prepared_queries_with_their_token();
@@ -23,27 +23,27 @@ fn requests_of_todays_clients_are_answered_as_consul_answers_them() {
     server.lists_the_events_for_its_host();
     server.keeps_metadata_of_members();
     server.describes_external_hosts();
-    server.counts_every_answer();
+    server.counts_response_memory();
 }
 
 struct Server(Address);
 
 impl Server {
-    fn send(&self, method: &str, path: &str, body: &str) -> Answer {
+    fn send(&self, method: &str, path: &str, body: &str) -> RawResponse {
         let (method, path, body) = (method.to_owned(), path.to_owned(), Some(body.as_bytes().to_vec()));
         let body = body.filter(|_| method != "GET");
         client::send(self.0, &Request { method, path, body, ..Request::default() }).expect("a node that runs answers")
     }
 
     fn put(&self, path: &str, body: &Value) {
-        let answer = self.send("PUT", path, &body.to_string());
-        assert_eq!(answer.status, 200, "{path}: {}", String::from_utf8_lossy(&answer.body));
+        let response = self.send("PUT", path, &body.to_string());
+        assert_eq!(response.status, 200, "{path}: {}", String::from_utf8_lossy(&response.body));
     }
 
     fn get(&self, path: &str) -> Value {
-        let answer = self.send("GET", path, "");
-        assert_eq!(answer.status, 200, "{path}: {}", String::from_utf8_lossy(&answer.body));
-        serde_json::from_slice(&answer.body).expect("answers are JSON")
+        let response = self.send("GET", path, "");
+        assert_eq!(response.status, 200, "{path}: {}", String::from_utf8_lossy(&response.body));
+        serde_json::from_slice(&response.body).expect("answers are JSON")
     }
 
     fn wait_until(&self, what: &str, is_so: impl Fn(&Server) -> bool) {
@@ -72,7 +72,7 @@ impl Server {
         assert_eq!(self.get("/v1/kv/app/color?raw&ns=default&partition=default&peer="), "blue");
     }
 
-    fn takes_null_for_nothing(&self) {
+    fn treats_null_as_absent(&self) {
         self.put("/v1/session/create", &json!({ "Name": "ansible", "Node": null, "TTL": null, "Behavior": null }));
         let service = json!({ "ID": null, "Service": "null", "Port": null, "Tags": null, "Unknown": null });
         self.put(
@@ -92,8 +92,8 @@ impl Server {
         let definition = json!({ "Name": "own", "Service": { "Service": "web", "Near": "_agent" } });
         assert_eq!(self.send("POST", "/v1/query", &definition.to_string()).status, 200);
         let order = |path: &str| -> Vec<String> {
-            let answer = self.get(path);
-            let instances = answer["Nodes"].as_array().or(answer.as_array()).expect("a list").clone();
+            let response = self.get(path);
+            let instances = response["Nodes"].as_array().or(response.as_array()).expect("a list").clone();
             instances.iter().map(|it| it["Node"]["Node"].as_str().unwrap_or_default().to_owned()).collect()
         };
         for path in ["/v1/health/service/web?near=_agent", "/v1/query/own/execute"] {
@@ -128,13 +128,13 @@ impl Server {
 
     fn explains_whole_transactions(&self) {
         let ops = r#"[{"KV":{"Verb":"lock","Key":"a"}},{"KV":{"Verb":"check-index","Key":"none","Index":7}}]"#;
-        let answer = self.send("PUT", "/v1/txn", ops);
-        let answer: Value = serde_json::from_slice(&answer.body).expect("answers are JSON");
+        let response = self.send("PUT", "/v1/txn", ops);
+        let response: Value = serde_json::from_slice(&response.body).expect("answers are JSON");
         let errors = json!([
             { "OpIndex": 0, "What": "missing session" },
             { "OpIndex": 1, "What": "failed to check index, key \"none\" doesn't exist" },
         ]);
-        assert_eq!(answer["Errors"], errors);
+        assert_eq!(response["Errors"], errors);
         let events = self.send("GET", "/v1/event/list", "");
         assert_eq!((events.header("X-Consul-Knownleader"), events.header("X-Consul-Index")), (None, Some("1")));
     }
@@ -180,7 +180,7 @@ impl Server {
     }
 
     /// Checks that a response counts towards the memory limit for responses while its client does not read it.
-    fn counts_every_answer(&self) {
+    fn counts_response_memory(&self) {
         let note = "n".repeat(50_000);
         for n in 0..18 {
             let checks: Vec<Value> = (0..8)

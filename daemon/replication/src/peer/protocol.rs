@@ -387,7 +387,7 @@ mod tests {
         hello.extend_from_slice(&[7; 16]);
         hello.extend_from_slice(b"\x02\x04beta\x01\x03");
         let welcome = [&[1], [7; 16].as_slice(), b"\x01\x05alpha\x03"].concat();
-        crate::mangled::survive(&[hello, welcome], |bytes| {
+        crate::mangled::fuzz(&[hello, welcome], |bytes| {
             let _ = (Hello::decode(bytes), Welcome::decode(bytes), Refused::decode(bytes));
         });
     }

@@ -200,7 +200,7 @@ pub fn entry(index: u64, bytes: &Bytes) -> Result<Entry, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
     use crate::raft_types::LeaderId;
 
     #[test]
@@ -222,15 +222,15 @@ mod tests {
         ];
         let entries =
             payloads.map(|payload| written(&|out| put_entry(out, &Entry { log_id: id, payload: payload.clone() })));
-        survive(&entries, |bytes| drop(entry(300, &Bytes::copy_from_slice(bytes))));
+        fuzz(&entries, |bytes| drop(entry(300, &Bytes::copy_from_slice(bytes))));
         let meta = SnapshotMeta { last_log_id: Some(id), last_membership: stored.clone() };
-        survive(&[written(&|out| put_snapshot_meta(out, &meta))], |bytes| drop(snapshot_meta(&mut Reader::new(bytes))));
-        survive(&[written(&|out| put_stored_membership(out, &stored))], |bytes| {
+        fuzz(&[written(&|out| put_snapshot_meta(out, &meta))], |bytes| drop(snapshot_meta(&mut Reader::new(bytes))));
+        fuzz(&[written(&|out| put_stored_membership(out, &stored))], |bytes| {
             drop(stored_membership(&mut Reader::new(bytes)));
         });
         let vote = Vote { leader_id: LeaderId { term: 3, node_id: 1 }, committed: true };
         let small = [written(&|out| put_vote(out, &vote)), written(&|out| put_log_id_opt(out, Some(&id)))];
-        survive(&small, |bytes| {
+        fuzz(&small, |bytes| {
             let _ = (super::vote(&mut Reader::new(bytes)), log_id_opt(&mut Reader::new(bytes)));
         });
     }

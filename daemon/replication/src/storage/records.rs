@@ -120,7 +120,7 @@ fn read_len(from: &mut impl Read) -> io::Result<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
 
     #[test]
     fn records_survive_encoding_and_the_end_is_marked() {
@@ -152,7 +152,7 @@ mod tests {
         let (mut out, mut writer) = (Vec::new(), RecordWriter::default());
         writer.put(&Record { table: 1, key: b"key", value: &[7; 40] }, &mut out).unwrap();
         writer.put(&Record { table: 2, key: b"", value: b"" }, &mut out).unwrap();
-        survive(&[out], |bytes| {
+        fuzz(&[out], |bytes| {
             let mut reader = RecordReader::new(bytes);
             while reader.read().is_ok() {}
         });

@@ -255,7 +255,7 @@ fn check_sum(sums: &[u8], name: &'static str, sum: &[u8; 32]) -> Result<(), Arch
 mod tests {
     use super::*;
     use crate::backup::consul::state_file::StateWriter;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
     use konsul_state::{Entry, Index};
 
     const LIMITS: Limits = Limits { state_bytes_max: 1 << 20, value_bytes_max: 100 };
@@ -422,7 +422,7 @@ mod tests {
     #[test]
     fn a_mangled_archive_is_refused_without_a_panic() {
         let dir = tempfile::tempdir().unwrap();
-        survive(&[packed(dir.path(), 2)], |bytes| {
+        fuzz(&[packed(dir.path(), 2)], |bytes| {
             let mut file = unnamed_file(dir.path()).unwrap();
             file.write_all(bytes).unwrap();
             drop(unpack(file, dir.path(), LIMITS));

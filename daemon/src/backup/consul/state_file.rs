@@ -218,7 +218,7 @@ impl<R: Read> StateReader<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
     use konsul_state::Index;
 
     pub(crate) fn written(keys: &[&str]) -> (Vec<u8>, FileSummary) {
@@ -292,6 +292,6 @@ mod tests {
 
     #[test]
     fn a_mangled_file_is_refused_without_a_panic() {
-        survive(&[written(&["a", "b/c"]).0, written(&[]).0], |bytes| drop(read(bytes)));
+        fuzz(&[written(&["a", "b/c"]).0, written(&[]).0], |bytes| drop(read(bytes)));
     }
 }

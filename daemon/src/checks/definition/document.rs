@@ -381,7 +381,7 @@ mod tests {
     #[test]
     fn a_mangled_file_causes_no_panic() {
         for (extension, sample) in [("hcl", HCL), ("json", JSON)] {
-            crate::mangled::survive(&[sample.into()], |bytes| drop(parse(extension, &String::from_utf8_lossy(bytes))));
+            crate::mangled::fuzz(&[sample.into()], |bytes| drop(parse(extension, &String::from_utf8_lossy(bytes))));
         }
     }
 }

@@ -220,7 +220,7 @@ fn certificate(from: &mut Reader<'_>, what: &'static str) -> Result<CertificateD
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
 
     fn generation(number: u64, stage: Stage) -> Generation {
         let bridge = (number > 1).then(|| Bridge {
@@ -284,7 +284,7 @@ mod tests {
         }
         let predecessors: Vec<u8> = record.bridges().iter().skip(1).step_by(2).map(|bytes| bytes[0]).collect();
         assert_eq!(predecessors, [8, 7, 6, 5, 4]);
-        survive(&[record.encode_bridges()], |bytes| drop(record.clone().with_bridges(bytes)));
+        fuzz(&[record.encode_bridges()], |bytes| drop(record.clone().with_bridges(bytes)));
     }
 
     #[test]
@@ -304,6 +304,6 @@ mod tests {
     #[test]
     fn a_mangled_record_is_refused_without_a_panic() {
         let record = CaRecord::founded(generation(1, Stage::Active)).with_next(generation(2, Stage::Next)).unwrap();
-        survive(&[record.encode()], |bytes| drop(CaRecord::decode(bytes)));
+        fuzz(&[record.encode()], |bytes| drop(CaRecord::decode(bytes)));
     }
 }

@@ -325,10 +325,10 @@ mod tests {
     fn mangled_messages_are_refused_without_a_panic() {
         let body = request().encode();
         let envelope = Envelope { body: &body, proof: Some([5; PROOF_BYTES]) }.encode();
-        crate::mangled::survive(&[body, envelope], |bytes| {
+        crate::mangled::fuzz(&[body, envelope], |bytes| {
             let _ = (Envelope::decode(bytes), EnrolRequest::decode(bytes));
         });
         let samples: Vec<Vec<u8>> = responses().iter().map(EnrolResponse::encode).collect();
-        crate::mangled::survive(&samples, |bytes| drop(EnrolResponse::decode(bytes)));
+        crate::mangled::fuzz(&samples, |bytes| drop(EnrolResponse::decode(bytes)));
     }
 }

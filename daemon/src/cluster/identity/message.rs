@@ -202,8 +202,8 @@ mod tests {
     #[test]
     fn mangled_messages_are_refused_without_a_panic() {
         let samples: Vec<Vec<u8>> = requests().iter().map(MemberRequest::encode).collect();
-        crate::mangled::survive(&samples, |bytes| drop(MemberRequest::decode(bytes)));
+        crate::mangled::fuzz(&samples, |bytes| drop(MemberRequest::decode(bytes)));
         let samples: Vec<Vec<u8>> = responses().iter().map(MemberResponse::encode).collect();
-        crate::mangled::survive(&samples, |bytes| drop(MemberResponse::decode(bytes)));
+        crate::mangled::fuzz(&samples, |bytes| drop(MemberResponse::decode(bytes)));
     }
 }

@@ -183,7 +183,7 @@ fn decode(record: &[u8]) -> Result<Vec<DataKey>, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
 
     #[test]
     fn records_round_trip_and_version_1_stays_readable() {
@@ -192,6 +192,6 @@ mod tests {
         assert_eq!(decode(&encode_versioned(VERSION, &all)), Ok(all.clone()));
         let first: Vec<u8> = [[1, 1, 1].as_slice(), &[5; 8], &[3, 6, 6, 6]].concat();
         assert_eq!(decode(&first), Ok(vec![key(1)]));
-        survive(&[encode_versioned(VERSION, &all)], |bytes| drop(decode(bytes)));
+        fuzz(&[encode_versioned(VERSION, &all)], |bytes| drop(decode(bytes)));
     }
 }

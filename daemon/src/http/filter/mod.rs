@@ -73,7 +73,7 @@ impl Filter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
     use std::time::Duration;
 
     const ELEMENT: &[u8] = br#"{"Node":{"Node":"n1","Meta":{"env":"prod","rack":""},"TaggedAddresses":null},
@@ -203,7 +203,7 @@ mod tests {
     fn a_mangled_expression_is_refused_without_a_panic() {
         let samples =
             ["not (Service.Meta[\"a\"] == `b` and 3 in Service.Tags) or Node.Node matches \"^x\"", "a == \"\\u00e9\""];
-        survive(&samples.map(|text| text.as_bytes().to_vec()), |bytes| {
+        fuzz(&samples.map(|text| text.as_bytes().to_vec()), |bytes| {
             if let Ok(filter) = Filter::new(&String::from_utf8_lossy(bytes), CHECKED_INSTANCE) {
                 filter.accepts(ELEMENT, &mut Budget::new(Duration::MAX)).unwrap();
             }

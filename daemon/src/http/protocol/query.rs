@@ -260,7 +260,7 @@ pub(crate) fn parse_bool(text: &[u8]) -> Option<bool> {
 mod tests {
     use super::*;
     use crate::http::protocol::path;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
     use hyper::header::HeaderValue;
 
     fn query(raw: &str) -> QueryString<'_> {
@@ -412,7 +412,7 @@ mod tests {
         let samples =
             ["index=7&wait=10s&stale", "recurse&keys&separator=/&cas=18446744073709551615", "a=%c3%a9+b&near=_agent;x"];
         let samples = samples.map(|text| text.as_bytes().to_vec());
-        survive(&samples, |bytes| {
+        fuzz(&samples, |bytes| {
             if let Ok(text) = std::str::from_utf8(bytes)
                 && let Ok(query) = QueryString::parse(Some(text))
             {

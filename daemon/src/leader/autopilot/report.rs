@@ -88,7 +88,7 @@ fields!(ServerReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mangled::survive;
+    use crate::mangled::fuzz;
 
     fn server(id: u64, voter: bool, healthy: bool) -> ServerReport {
         ServerReport {
@@ -150,6 +150,6 @@ mod tests {
     #[test]
     fn a_mangled_report_is_refused_without_a_panic() {
         let report = report();
-        survive(&[report.encode()], |bytes| drop(Report::decode(bytes)));
+        fuzz(&[report.encode()], |bytes| drop(Report::decode(bytes)));
     }
 }

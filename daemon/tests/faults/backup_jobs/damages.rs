@@ -3,7 +3,7 @@
 use super::{Host, SAVE, VERIFY, new_key, wait_problems};
 use crate::moto::Moto;
 use crate::support::archives::put;
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, wait_until};
 use konsul_api::archive::DEFAULT_DESTINATION;
 use serde_json::{Value, json};
@@ -23,52 +23,53 @@ enum Damage {
     AccessRevoked,
 }
 
-struct Scene<'c> {
+struct Fixture<'c> {
     /// The first one runs the weekly test. At the start, it is the leader.
     hosts: Vec<Host<'c>>,
     /// Without a bucket, all hosts use the directory of the leader.
     bucket: Option<Moto<Value>>,
-    to: String,
+    destination: String,
     settings: String,
 }
 
-impl<'c> Scene<'c> {
+impl<'c> Fixture<'c> {
     fn new(cluster: &'c Cluster, is_bucket: bool, is_encrypted: bool) -> Self {
         let order = std::iter::once(cluster.leader()).chain(cluster.followers());
         let hosts: Vec<Host<'c>> = order.map(|n| Host::new(cluster, &cluster.nodes[n], "")).collect();
         let bucket = is_bucket.then(|| Moto::<Value>::start(include_str!("../../support/s3.py")));
-        let to =
+        let destination =
             if is_bucket { "s3://backups/konsul".to_owned() } else { hosts[0].destination().display().to_string() };
-        let mut settings = format!("KONSUL_BACKUP_TO={to}\n");
-        if let Some(Moto { told, .. }) = &bucket {
+        let mut settings = format!("KONSUL_BACKUP_TO={destination}\n");
+        if let Some(Moto { startup_info, .. }) = &bucket {
             settings += &format!(
                 "AWS_REGION=us-east-1\nAWS_ENDPOINT_URL={}\nAWS_ACCESS_KEY_ID={}\nAWS_SECRET_ACCESS_KEY={}\n",
-                told["endpoint"], told["access_key_id"], told["secret_access_key"]
+                startup_info["endpoint"], startup_info["access_key_id"], startup_info["secret_access_key"]
             );
         }
         let recipient = new_key(&cluster.dir.join("key"));
         if is_encrypted {
             settings += &format!("KONSUL_BACKUP_OPTIONS=--recipient {recipient}\n");
         }
-        let scene = Scene { hosts, bucket, to, settings };
-        scene.hosts.iter().for_each(|host| host.write_settings(&scene.settings));
-        scene
+        let fixture = Fixture { hosts, bucket, destination, settings };
+        fixture.hosts.iter().for_each(|host| host.write_settings(&fixture.settings));
+        fixture
     }
 
-    fn line(&self, job: &str) -> String {
-        job.replace("TO", &self.to)
+    fn command_line(&self, job: &str) -> String {
+        job.replace("TO", &self.destination)
     }
 
-    fn on_first(&self, job: &str) -> String {
-        self.hosts[0].done(&self.line(job))
+    fn run_on_first(&self, job: &str) -> String {
+        self.hosts[0].run_ok(&self.command_line(job))
     }
 
     /// Returns the files whose names contain `part`, the oldest first.
     fn files(&mut self, part: &str) -> Vec<String> {
         let mut files = match &mut self.bucket {
-            Some(bucket) => {
-                serde_json::from_str::<BTreeMap<String, u64>>(&bucket.say("list")).unwrap().into_keys().collect()
-            }
+            Some(bucket) => serde_json::from_str::<BTreeMap<String, u64>>(&bucket.send_command("list"))
+                .unwrap()
+                .into_keys()
+                .collect(),
             None => self.hosts.iter().flat_map(Host::files).collect::<Vec<_>>(),
         };
         files.retain(|file| file.contains(part));
@@ -78,7 +79,7 @@ impl<'c> Scene<'c> {
 
     fn change(&mut self, how: &str, file: &str) {
         if let Some(bucket) = &mut self.bucket {
-            bucket.say(&format!("{how} {file}"));
+            bucket.send_command(&format!("{how} {file}"));
         } else if how == "delete" {
             fs::remove_file(file).unwrap();
         } else {
@@ -94,17 +95,17 @@ impl<'c> Scene<'c> {
     }
 
     /// Starts again with a backup that passes the test, and three segments after it.
-    fn renew(&mut self) {
+    fn reset_backups(&mut self) {
         self.empty();
-        self.on_first(SAVE);
-        self.on_first(VERIFY);
+        self.run_on_first(SAVE);
+        self.run_on_first(VERIFY);
         wait_problems(self.hosts[0].node, &[]);
         for value in ["1", "2", "3"] {
             put(self.hosts[0].node, "count", value);
-            self.on_first(ARCHIVE_LOG);
+            self.run_on_first(ARCHIVE_LOG);
         }
         // The node learns with the next request what was stored.
-        self.on_first(ARCHIVE_LOG);
+        self.run_on_first(ARCHIVE_LOG);
     }
 
     fn damage(&mut self, damage: Damage) {
@@ -127,25 +128,25 @@ impl<'c> Scene<'c> {
     }
 
     fn assert_test_fails(&self, case: &str) {
-        let outputs: Vec<_> = self.hosts.iter().map(|host| host.run(&self.line(VERIFY))).collect();
+        let outputs: Vec<_> = self.hosts.iter().map(|host| host.run(&self.command_line(VERIFY))).collect();
         assert!(!outputs[0].status.success(), "{case}: {outputs:?}");
         assert!(outputs[1..].iter().all(|output| output.stdout.starts_with(b"Nothing to do")), "{case}: {outputs:?}");
         let leader = self.hosts[0].node;
         assert_ne!(wait_problems(leader, &[&format!("backup-verified/{}", leader.name)]).headline, "Everything works");
-        assert!(self.on_first("snapshot status").contains("unknown, because the weekly test has failed"), "{case}");
+        assert!(self.run_on_first("snapshot status").contains("unknown, because the weekly test has failed"), "{case}");
     }
 
     /// A later backup does not hide a lost segment. One after the failed test ends the failure, and the period begins after the gap.
     fn lose_older_segment(&mut self) {
-        self.renew();
-        self.on_first(VERIFY);
-        let from_index = |scene: &Self| scene.hosts[0].status()["restorable"]["from_index"].as_u64().unwrap();
+        self.reset_backups();
+        self.run_on_first(VERIFY);
+        let from_index = |fixture: &Self| fixture.hosts[0].status()["restorable"]["from_index"].as_u64().unwrap();
         let before = from_index(self);
         self.damage(Damage::SegmentMissing);
-        self.on_first(SAVE);
+        self.run_on_first(SAVE);
         self.assert_test_fails("a gap before the newest archive");
         for job in [SAVE, VERIFY, VERIFY] {
-            self.on_first(job);
+            self.run_on_first(job);
         }
         assert!(from_index(self) > before);
     }
@@ -153,7 +154,10 @@ impl<'c> Scene<'c> {
     fn reset_settings_of_leader(&self) {
         let leader = self.hosts[0].node;
         let others = &self.hosts[1..];
-        assert!(others.iter().all(|host| !host.run(&self.line(ARCHIVE_LOG)).status.success()), "the leader does it");
+        assert!(
+            others.iter().all(|host| !host.run(&self.command_line(ARCHIVE_LOG)).status.success()),
+            "the leader does it"
+        );
         // The report of its services. They do not run, because they would write outside of the test's directory.
         let default = json!({ "location": DEFAULT_DESTINATION, "encryption": "" });
         let report = json!({ "kind": "settings", "index": 0, "bytes": 0, "settings": { "destination": default, "log": default } });
@@ -167,19 +171,22 @@ impl<'c> Scene<'c> {
         }
         for job in [SAVE, VERIFY] {
             wait_until("one other server does the job", || {
-                let acting =
-                    others.iter().filter(|host| !host.done(&self.line(job)).starts_with("Nothing to do")).count();
-                so(acting == 1, format!("{acting} do: {job}"))
+                let acting = others
+                    .iter()
+                    .filter(|host| !host.run_ok(&self.command_line(job)).starts_with("Nothing to do"))
+                    .count();
+                ensure(acting == 1, format!("{acting} do: {job}"))
             });
         }
         put(leader, "count", "later");
         let index = &leader.get("/v1/kv/count").unwrap().json::<Value>()[0]["ModifyIndex"];
-        let get =
-            self.line(&format!("--server unix:///absent snapshot get TO count --at-index {index} --identity ../key"));
+        let get = self.command_line(&format!(
+            "--server unix:///absent snapshot get TO count --at-index {index} --identity ../key"
+        ));
         wait_until("the destination alone has the write", || {
-            others.iter().for_each(|host| drop(host.run(&self.line(ARCHIVE_LOG))));
+            others.iter().for_each(|host| drop(host.run(&self.command_line(ARCHIVE_LOG))));
             let output = others[0].run(&get);
-            so(output.stdout.starts_with(b"later"), format!("{output:?}"))
+            ensure(output.stdout.starts_with(b"later"), format!("{output:?}"))
         });
         assert_ne!(wait_problems(leader, &[&id]).headline, "Everything works");
     }
@@ -187,7 +194,7 @@ impl<'c> Scene<'c> {
 
 fn no_damage_passes(is_bucket: bool, is_encrypted: bool) {
     let cluster = Cluster::start(3);
-    let mut scene = Scene::new(&cluster, is_bucket, is_encrypted);
+    let mut fixture = Fixture::new(&cluster, is_bucket, is_encrypted);
     for damage in [
         Damage::Emptied,
         Damage::ArchiveTruncated,
@@ -197,16 +204,16 @@ fn no_damage_passes(is_bucket: bool, is_encrypted: bool) {
         Damage::LastSegmentMissing,
         Damage::AccessRevoked,
     ] {
-        scene.renew();
-        scene.damage(damage);
-        scene.assert_test_fails(&format!("{damage:?}"));
+        fixture.reset_backups();
+        fixture.damage(damage);
+        fixture.assert_test_fails(&format!("{damage:?}"));
     }
-    scene.hosts.iter().for_each(|host| host.write_settings(&scene.settings));
+    fixture.hosts.iter().for_each(|host| host.write_settings(&fixture.settings));
     if !is_bucket {
-        scene.hosts[0].mend_destination();
+        fixture.hosts[0].repair_destination();
     }
-    scene.lose_older_segment();
-    scene.reset_settings_of_leader();
+    fixture.lose_older_segment();
+    fixture.reset_settings_of_leader();
 }
 
 #[test]
@@ -230,46 +237,47 @@ fn no_damage_of_an_encrypted_bucket_passes_the_weekly_test() {
 }
 
 /// A follower becomes the first host: it saves the newest backup, and so runs the weekly test. The leader archives the log after it.
-fn archive_on_another_host(scene: &mut Scene<'_>) {
-    scene.on_first(SAVE);
-    scene.hosts.swap(0, 1);
-    let archiver = &scene.hosts[1];
-    scene.on_first("snapshot backup");
+fn archive_on_another_host(fixture: &mut Fixture<'_>) {
+    fixture.run_on_first(SAVE);
+    fixture.hosts.swap(0, 1);
+    let archiver = &fixture.hosts[1];
+    fixture.run_on_first("snapshot backup");
     for value in ["1", "2"] {
         put(archiver.node, "count", value);
-        archiver.done(&scene.line(ARCHIVE_LOG));
+        archiver.run_ok(&fixture.command_line(ARCHIVE_LOG));
     }
-    assert!(scene.on_first(VERIFY).contains("Read back"));
+    assert!(fixture.run_on_first(VERIFY).contains("Read back"));
 }
 
 #[test]
 fn a_server_that_does_not_archive_notices_the_lost_last_segment_of_a_shared_directory() {
     let cluster = Cluster::start(3);
-    let mut scene = Scene::new(&cluster, false, false);
-    archive_on_another_host(&mut scene);
-    let last = scene.files(".kls").pop().unwrap();
-    scene.change("delete", &last);
-    scene.assert_test_fails("the last segment is lost");
-    assert!(scene.on_first("snapshot status").contains("are missing in"));
-    scene.on_first("snapshot backup");
-    scene.on_first(VERIFY);
-    wait_problems(scene.hosts[0].node, &[]);
+    let mut fixture = Fixture::new(&cluster, false, false);
+    archive_on_another_host(&mut fixture);
+    let last = fixture.files(".kls").pop().unwrap();
+    fixture.change("delete", &last);
+    fixture.assert_test_fails("the last segment is lost");
+    assert!(fixture.run_on_first("snapshot status").contains("are missing in"));
+    fixture.run_on_first("snapshot backup");
+    fixture.run_on_first(VERIFY);
+    wait_problems(fixture.hosts[0].node, &[]);
 
-    let log_end = scene.files("log-end").pop().unwrap();
+    let log_end = fixture.files("log-end").pop().unwrap();
     fs::write(&log_end, "").unwrap();
-    scene.assert_test_fails("the record of the end is damaged");
-    scene.change("delete", &log_end);
-    scene.on_first(VERIFY);
+    fixture.assert_test_fails("the record of the end is damaged");
+    fixture.change("delete", &log_end);
+    fixture.run_on_first(VERIFY);
 }
 
 #[test]
-fn the_log_in_a_local_directory_of_another_server_is_not_missed() {
+fn a_log_archived_locally_on_another_server_is_not_reported_as_missing() {
     let cluster = Cluster::start(3);
     // Each host has its own working directory.
-    let mut scene = Scene { to: "/proc/self/cwd/backups".to_owned(), ..Scene::new(&cluster, false, false) };
-    scene.hosts.iter().for_each(|host| host.write_settings(&format!("KONSUL_BACKUP_TO={}\n", scene.to)));
-    archive_on_another_host(&mut scene);
-    assert!(scene.hosts[1].files().iter().any(|file| file.ends_with("log-end")));
-    scene.hosts.iter().for_each(|host| drop(host.done(&scene.line(VERIFY))));
-    wait_problems(scene.hosts[0].node, &[]);
+    let mut fixture =
+        Fixture { destination: "/proc/self/cwd/backups".to_owned(), ..Fixture::new(&cluster, false, false) };
+    fixture.hosts.iter().for_each(|host| host.write_settings(&format!("KONSUL_BACKUP_TO={}\n", fixture.destination)));
+    archive_on_another_host(&mut fixture);
+    assert!(fixture.hosts[1].files().iter().any(|file| file.ends_with("log-end")));
+    fixture.hosts.iter().for_each(|host| drop(host.run_ok(&fixture.command_line(VERIFY))));
+    wait_problems(fixture.hosts[0].node, &[]);
 }

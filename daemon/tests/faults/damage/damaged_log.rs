@@ -1,7 +1,7 @@
 //! A node with a damaged log returns by itself, but only while the others are a majority.
 
 use super::{files, flip_log, put};
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::workload::read_all;
 use crate::support::{Cluster, Node, Options, konsulctl, wait_until};
 use std::fs;
@@ -14,7 +14,7 @@ fn segments(node: &Node) -> Vec<PathBuf> {
 }
 
 /// Puts the marker into the logs of all nodes. A damaged last entry would count as an incomplete write, so another one follows.
-fn mark(cluster: &Cluster) {
+fn write_marker(cluster: &Cluster) {
     for key in ["marked", "behind"] {
         put(&cluster.nodes[0], key, if key == "marked" { MARKER } else { b"" });
         cluster.assert_digests_equal();
@@ -28,8 +28,8 @@ fn has_moved_its_data(node: &Node) -> bool {
 
 #[test]
 fn a_server_that_joined_with_a_token_returns_after_each_kind_of_damage() {
-    let cluster = konsulctl::entered(Options { nodes: 3, ..Options::default() });
-    mark(&cluster);
+    let cluster = konsulctl::joined_cluster(Options { nodes: 3, ..Options::default() });
+    write_marker(&cluster);
     let cluster_id = uuid::Uuid::parse_str(&cluster.nodes[0].status().unwrap().cluster_id).unwrap();
     for (node, damage) in cluster.nodes.iter().cycle().zip(["entry", "identity", "empty", "missing"]) {
         let before = node.status().unwrap().node.id;
@@ -43,7 +43,7 @@ fn a_server_that_joined_with_a_token_returns_after_each_kind_of_damage() {
         node.start();
         wait_until(&format!("the former id is replaced after the damage {damage:?}"), || {
             let members = node.status()?.members;
-            so(members.len() == 3 && members.iter().all(|it| it.voter && it.id != before), format!("{members:?}"))
+            ensure(members.len() == 3 && members.iter().all(|it| it.voter && it.id != before), format!("{members:?}"))
         });
         cluster.wait_healthy();
         assert!(has_moved_its_data(node));
@@ -53,7 +53,7 @@ fn a_server_that_joined_with_a_token_returns_after_each_kind_of_damage() {
 }
 
 fn keeps_its_data(cluster: &Cluster, damaged: usize) {
-    mark(cluster);
+    write_marker(cluster);
     let damaged = &cluster.nodes[..damaged];
     for node in damaged {
         node.terminate();
@@ -62,14 +62,14 @@ fn keeps_its_data(cluster: &Cluster, damaged: usize) {
     damaged.iter().for_each(Node::start);
     for node in damaged {
         node.wait_log(&["no majority has confirmed that it has the data"]);
-        assert_eq!(node.ended().code(), Some(1));
+        assert_eq!(node.wait_exit().code(), Some(1));
         assert!(!has_moved_its_data(node) && !segments(node).is_empty());
     }
 }
 
 #[test]
 fn two_damaged_servers_of_three_keep_their_data() {
-    keeps_its_data(&konsulctl::entered(Options { nodes: 3, ..Options::default() }), 2);
+    keeps_its_data(&konsulctl::joined_cluster(Options { nodes: 3, ..Options::default() }), 2);
 }
 
 #[test]
@@ -79,11 +79,11 @@ fn static_peers_that_are_all_damaged_form_no_empty_cluster() {
 
 #[test]
 fn the_advice_for_a_damaged_key_keeps_the_data() {
-    let cluster = konsulctl::entered(Options { nodes: 1, ..Options::default() });
+    let cluster = konsulctl::joined_cluster(Options { nodes: 1, ..Options::default() });
     let node = &cluster.nodes[0];
     node.terminate();
     fs::write(node.data_dir.join("tls/node.key"), b"").unwrap();
     node.start();
-    assert_eq!(node.ended().code(), Some(1));
+    assert_eq!(node.wait_exit().code(), Some(1));
     node.wait_log(&["node.key", "keep the data directory"]);
 }

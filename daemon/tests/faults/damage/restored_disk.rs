@@ -1,14 +1,14 @@
 //! Disks that are restored to an older state, for example from a snapshot of a virtual machine. Such a node recovers by itself, and never
 //! shows its old state to clients.
 
-use crate::support::cluster::Entry;
-use crate::support::wait::so;
+use crate::support::cluster::Formation;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, konsulctl, wait_until};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Snapshots are built frequently and the log is purged, so the entries that the node lacks are no longer in the log.
-const RAFT: &str = "snapshot_entries = 20\nkeep_entries = 5\ncompare_interval = \"0s\"";
+const RAFT_CONFIG: &str = "snapshot_entries = 20\nkeep_entries = 5\ncompare_interval = \"0s\"";
 const KEYS: usize = 40;
 
 fn copy(from: &Path, to: &Path) {
@@ -25,7 +25,7 @@ fn save(cluster: &Cluster, node: &Node) -> PathBuf {
     saved
 }
 
-fn put_back(node: &Node, saved: &Path) {
+fn restore_disk(node: &Node, saved: &Path) {
     node.wipe();
     copy(&saved.join("data"), &node.data_dir);
     copy(&saved.join("state"), &node.state_dir);
@@ -47,15 +47,15 @@ fn lose_progress(cluster: &Cluster, node: &Node, prefix: &str, before_writing: i
     write(node, prefix);
     cluster.assert_digests_equal();
     node.terminate();
-    put_back(node, &saved);
+    restore_disk(node, &saved);
 }
 
 /// Waits until the node is ready, and checks that it has caught up by then.
-fn comes_back(node: &Node, prefix: &str) {
+fn assert_recovers(node: &Node, prefix: &str) {
     let last = format!("/v1/kv/{prefix}/{}?raw&stale", KEYS - 1);
     wait_until(&format!("{} comes back", node.name), || {
         let (code, reasons) = node.ready()?;
-        so(code == 200, format!("{reasons:?}"))
+        ensure(code == 200, format!("{reasons:?}"))
     });
     let reply = node.get(&last).unwrap();
     assert_eq!(reply.status, 200, "{} is ready and shows what it held before: {reply}", node.name);
@@ -67,12 +67,12 @@ fn id(node: &Node) -> u64 {
 
 #[test]
 fn a_follower_or_leader_with_a_restored_disk_joins_again_by_itself() {
-    let cluster = Cluster::with(Options { nodes: 3, raft: RAFT, ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 3, raft: RAFT_CONFIG, ..Options::default() });
     let follower = &cluster.nodes[cluster.followers()[0]];
     let before = id(follower);
     lose_progress(&cluster, follower, "follower", || {});
     follower.start();
-    comes_back(follower, "follower");
+    assert_recovers(follower, "follower");
     follower.wait_log(&["reset to an older state", "log index"]);
     cluster.wait_healthy();
     assert!(id(follower) > before, "it votes under its old id {before}");
@@ -81,11 +81,11 @@ fn a_follower_or_leader_with_a_restored_disk_joins_again_by_itself() {
     let before = id(leader);
     lose_progress(&cluster, leader, "leader", || {
         if cluster.nodes[cluster.leader()].name != leader.name {
-            konsulctl::done(leader, &format!("cluster transfer-leadership --to {}", leader.name));
+            konsulctl::run_ok(leader, &format!("cluster transfer-leadership --to {}", leader.name));
         }
     });
     leader.start();
-    comes_back(leader, "leader");
+    assert_recovers(leader, "leader");
     cluster.wait_healthy();
     assert!(id(leader) > before, "it votes under its old id {before}");
 
@@ -98,43 +98,43 @@ fn a_follower_or_leader_with_a_restored_disk_joins_again_by_itself() {
     others.iter().for_each(|node| node.start());
     cluster.leader_among(&others);
     forgotten.start();
-    comes_back(forgotten, "forgotten");
+    assert_recovers(forgotten, "forgotten");
     cluster.wait_healthy();
     cluster.assert_digests_equal();
 }
 
 #[test]
 fn one_of_five_that_joined_with_tokens_returns_with_a_certificate_for_its_new_id() {
-    let own = Entry::Own("form = \"init\"".to_owned());
-    let cluster = Cluster::prepare(Options { nodes: 5, raft: RAFT, entry: own, ..Options::default() });
+    let own = Formation::Custom("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes: 5, raft: RAFT_CONFIG, formation: own, ..Options::default() });
     for node in &cluster.nodes {
         node.start();
-        node.wait_waiting();
+        node.wait_joinable();
     }
-    konsulctl::enter(&cluster.nodes);
+    konsulctl::form_and_join(&cluster.nodes);
     cluster.wait_healthy();
     let node = &cluster.nodes[cluster.followers()[0]];
     let before = id(node);
     lose_progress(&cluster, node, "k", || {});
     node.start();
-    comes_back(node, "k");
+    assert_recovers(node, "k");
     let status = cluster.wait_healthy();
     assert!(id(node) > before && status.members.len() == 5, "{status:?}");
-    let audit = konsulctl::done(node, "audit --limit 1000");
+    let audit = konsulctl::run_ok(node, "audit --limit 1000");
     assert!(audit.lines().any(|line| line.contains("member.rejoin") && line.contains(&node.name)), "{audit}");
     assert!(!node.data_dir.join("rejoin-token").exists());
     cluster.assert_digests_equal();
 }
 
 #[test]
-fn of_two_neither_can_be_missed_so_the_disk_is_brought_up_to_date_in_its_place() {
-    let cluster = Cluster::with(Options { nodes: 2, raft: RAFT, ..Options::default() });
+fn one_of_two_voters_with_a_restored_disk_catches_up_without_rejoining() {
+    let cluster = Cluster::with(Options { nodes: 2, raft: RAFT_CONFIG, ..Options::default() });
     for (at, prefix) in [(cluster.followers()[0], "follower"), (cluster.leader(), "leader")] {
         let node = &cluster.nodes[at];
         let before = id(node);
         lose_progress(&cluster, node, prefix, || {});
         node.start();
-        comes_back(node, prefix);
+        assert_recovers(node, prefix);
         cluster.wait_healthy();
         assert_eq!(id(node), before);
         write(node, "after");
@@ -144,7 +144,7 @@ fn of_two_neither_can_be_missed_so_the_disk_is_brought_up_to_date_in_its_place()
 
 #[test]
 fn a_disk_from_the_time_of_two_voters_is_not_relied_on_among_three() {
-    let cluster = Cluster::with(Options { nodes: 2, spare: 1, raft: RAFT, ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 2, spare: 1, raft: RAFT_CONFIG, ..Options::default() });
     let node = &cluster.nodes[cluster.followers()[0]];
     let before = id(node);
     lose_progress(&cluster, node, "k", || {
@@ -153,7 +153,7 @@ fn a_disk_from_the_time_of_two_voters_is_not_relied_on_among_three() {
     });
     // According to its own, outdated membership, the cluster could not do without this node.
     node.start();
-    comes_back(node, "k");
+    assert_recovers(node, "k");
     let status = cluster.wait_healthy_of(&cluster.nodes.iter().chain(&cluster.spare).collect::<Vec<_>>());
     assert!(id(node) > before, "it votes under its old id {before}: {status:?}");
 }

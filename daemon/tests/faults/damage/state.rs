@@ -90,7 +90,7 @@ fn damage_on_a_running_leader_reaches_no_snapshot_and_no_backup() {
         if let Ok(reply) = leader.client().request(method, path, b"") {
             assert!(reply.status >= 500, "{path}: {reply}");
         }
-        assert_eq!(leader.ended().code(), Some(1), "{path}");
+        assert_eq!(leader.wait_exit().code(), Some(1), "{path}");
         leader.wait_log(&["its records do not match their checksum"]);
         leader.start();
         cluster.wait_healthy();
@@ -145,7 +145,7 @@ fn a_state_that_has_lost_its_last_commits_is_not_continued() {
     let file = fs::File::options().write(true).open(node.state_file()).unwrap();
     file.write_all_at(&older[..2 * rustix::param::page_size()], 0).unwrap();
     drop(node.client().put("later", "", b""));
-    assert!(!node.ended().success());
+    assert!(!node.wait_exit().success());
     node.start();
     assert_eq!(read_all(node, "k/").len(), 2);
 }
@@ -157,7 +157,7 @@ fn a_single_node_finds_damage_at_its_next_comparison() {
     put(node, "marked", MARKER);
     assert_eq!(read_all(node, "marked")["marked"], MARKER);
     flip(&node.state_file(), MARKER);
-    assert_eq!(node.ended().code(), Some(1));
+    assert_eq!(node.wait_exit().code(), Some(1));
     node.start();
     assert_eq!(read_all(node, "marked")["marked"], MARKER);
 }
@@ -172,7 +172,7 @@ fn a_state_that_ends_the_process_by_a_signal_is_rebuilt_at_the_next_start() {
     let file = fs::File::options().write(true).open(node.state_file()).unwrap();
     file.set_len(u64::try_from(2 * rustix::param::page_size()).unwrap()).unwrap();
     drop(node.get("/v1/kv/kept"));
-    assert_eq!(node.ended().signal(), Some(rustix::process::Signal::BUS.as_raw()));
+    assert_eq!(node.wait_exit().signal(), Some(rustix::process::Signal::BUS.as_raw()));
     node.wait_log(&["it is rebuilt at the next start"]);
     node.start();
     cluster.wait_healthy();

@@ -5,87 +5,87 @@ use serde_json::json;
 use std::net::SocketAddr;
 
 /// Tests access control, and disables it at the end.
-pub(super) fn control(ctl: &Ctl, node: SocketAddr, as_administrator: &str) {
-    assert!(ctl.done(node, "acl status").contains("off: every client may do everything"));
-    assert!(ctl.failed(node, "acl administration hosts").contains(as_administrator));
-    let hosts = ctl.done(node, &format!("acl administration hosts {as_administrator}"));
+pub(super) fn acl_commands(ctl: &Ctl, node: SocketAddr, as_administrator: &str) {
+    assert!(ctl.run_ok(node, "acl status").contains("off: every client may do everything"));
+    assert!(ctl.run_failing(node, "acl administration hosts").contains(as_administrator));
+    let hosts = ctl.run_ok(node, &format!("acl administration hosts {as_administrator}"));
     assert!(hosts.contains("administrators of a node"), "{hosts}");
-    ctl.done(node, &format!("acl administration everyone {as_administrator}"));
-    let root = ctl.done(node, &format!("acl enable --watch --anonymous none {as_administrator}")).trim().to_owned();
-    ctl.done(node, "kv put app/color blue");
+    ctl.run_ok(node, &format!("acl administration everyone {as_administrator}"));
+    let root = ctl.run_ok(node, &format!("acl enable --watch --anonymous none {as_administrator}")).trim().to_owned();
+    ctl.run_ok(node, "kv put app/color blue");
     *ctl.token.borrow_mut() = root;
     history(ctl, node);
-    assert!(ctl.done(node, "acl refusals").contains("key:write app/color"));
+    assert!(ctl.run_ok(node, "acl refusals").contains("key:write app/color"));
     for rules in ["key_prefix \"app/\" { policy = \"read\" }", "key_prefix \"app/\" { policy = \"write\" }"] {
         assert_eq!(ctl.with_stdin(node, "acl policy write app -", rules), (Some(0), "written: app\n".to_owned()));
-        assert_eq!(ctl.done(node, "acl policy show app").trim(), rules);
+        assert_eq!(ctl.run_ok(node, "acl policy show app").trim(), rules);
     }
     let made = ctl.json(node, "acl token create --policy app --for patroni:pg1 --ttl 1h");
     let accessor = made["AccessorID"].as_str().unwrap();
-    assert!(ctl.done(node, "acl token list").contains("app, patroni-pg1"));
-    assert!(ctl.done(node, "acl policy list").contains("global-management"));
-    assert_eq!(ctl.done(node, "acl can key:write app/color"), "yes\n");
-    let who = ctl.done(node, "acl who key:write app/color");
+    assert!(ctl.run_ok(node, "acl token list").contains("app, patroni-pg1"));
+    assert!(ctl.run_ok(node, "acl policy list").contains("global-management"));
+    assert_eq!(ctl.run_ok(node, "acl can key:write app/color"), "yes\n");
+    let who = ctl.run_ok(node, "acl who key:write app/color");
     assert!(who.contains(accessor) && !who.contains("00000000-0000-0000-0000-000000000002"), "{who}");
     // Even for an administrator of the host, the response is about the token in the request.
     let root = ctl.token.replace(made["SecretID"].as_str().unwrap().to_owned());
-    assert_eq!(ctl.done(node, &format!("acl can key:write app/color {as_administrator}")), "yes\n");
-    ctl.failed(node, &format!("acl can key:write payroll {as_administrator}"));
+    assert_eq!(ctl.run_ok(node, &format!("acl can key:write app/color {as_administrator}")), "yes\n");
+    ctl.run_failing(node, &format!("acl can key:write payroll {as_administrator}"));
     *ctl.token.borrow_mut() = root;
-    ctl.done(node, &format!("acl token delete {accessor}"));
-    assert!(ctl.failed(node, &format!("acl token delete {accessor}")).contains("403"));
+    ctl.run_ok(node, &format!("acl token delete {accessor}"));
+    assert!(ctl.run_failing(node, &format!("acl token delete {accessor}")).contains("403"));
     logins(ctl, node);
-    parts(ctl, node);
-    folder(ctl, node);
-    ctl.done(node, "acl policy delete app");
-    ctl.done(node, "acl disable");
+    filtered_lists(ctl, node);
+    apply_directory(ctl, node);
+    ctl.run_ok(node, "acl policy delete app");
+    ctl.run_ok(node, "acl disable");
 }
 
 /// Tests a directory with a key, a policy and a role, which the follower checks.
-fn folder(ctl: &Ctl, node: SocketAddr) {
+fn apply_directory(ctl: &Ctl, node: SocketAddr) {
     for (name, content) in [("kv/new", "1"), ("acl/policies/new.hcl", ""), ("acl/roles/new.json", r#"{"Name":"new"}"#)]
     {
         let path = ctl.dir.path().join("config").join(name);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, content).unwrap();
     }
-    assert_eq!(ctl.failed(node, "diff config"), "", "differences, and no error");
+    assert_eq!(ctl.run_failing(node, "diff config"), "", "differences, and no error");
 }
 
 /// Tests the history of keys, which names the token of each change.
 fn history(ctl: &Ctl, node: SocketAddr) {
-    ctl.done(node, "kv put app/color green");
+    ctl.run_ok(node, "kv put app/color green");
     let newest = &ctl.json(node, "kv history app/color")["changes"][0];
     assert_eq!((&newest["writer"]["kind"], &newest["old"]["value"]), (&"token".into(), &"Ymx1ZQ==".into()));
-    ctl.done(node, "kv undo app/color --yes");
-    assert_eq!(ctl.done(node, "kv get app/color"), "blue\n");
-    ctl.done(node, "kv forget app/color");
-    assert!(!ctl.done(node, "kv history app/color").contains("blue"));
+    ctl.run_ok(node, "kv undo app/color --yes");
+    assert_eq!(ctl.run_ok(node, "kv get app/color"), "blue\n");
+    ctl.run_ok(node, "kv forget app/color");
+    assert!(!ctl.run_ok(node, "kv history app/color").contains("blue"));
 }
 
 /// Tests incomplete lists, which omit what a token may not read. Users see them, but no command treats them as complete.
-fn parts(ctl: &Ctl, node: SocketAddr) {
+fn filtered_lists(ctl: &Ctl, node: SocketAddr) {
     let root = ctl.token.borrow().clone();
-    ctl.done(node, "acl enable");
-    ctl.done(node, "kv put other/size xl");
+    ctl.run_ok(node, "acl enable");
+    ctl.run_ok(node, "kv put other/size xl");
     let rules = "key_prefix \"app/\" { policy = \"read\" }\nservice_prefix \"\" { policy = \"read\" }";
     assert_eq!(ctl.with_stdin(node, "acl policy write part -", rules).0, Some(0));
     let made = ctl.json(node, "acl token create --policy part");
     made["SecretID"].as_str().unwrap().clone_into(&mut ctl.token.borrow_mut());
-    assert_eq!(count(&ctl.done(node, "kv export app/")), 1);
+    assert_eq!(count(&ctl.run_ok(node, "kv export app/")), 1);
     for line in ["kv export", "kv watch --prefix o", "watch nodes --once -- true", "watch prefix o --once -- true"] {
-        assert!(ctl.failed(node, line).contains("may not read"), "{line}");
+        assert!(ctl.run_failing(node, line).contains("may not read"), "{line}");
     }
-    assert!(ctl.failed(node, &format!("services import http://{node}")).contains("may not read"));
-    assert_eq!(count(&ctl.done(node, "kv export --partial")), 1);
-    assert!(ctl.done(node, "services").contains("consul") && ctl.done(node, "services list").contains("consul"));
-    assert_eq!(ctl.done(node, "nodes"), "no nodes\n");
+    assert!(ctl.run_failing(node, &format!("services import http://{node}")).contains("may not read"));
+    assert_eq!(count(&ctl.run_ok(node, "kv export --partial")), 1);
+    assert!(ctl.run_ok(node, "services").contains("consul") && ctl.run_ok(node, "services list").contains("consul"));
+    assert_eq!(ctl.run_ok(node, "nodes"), "no nodes\n");
     ctl.token.borrow_mut().clear();
-    assert!(ctl.failed(node, "kv export").contains("may not read"));
-    assert_eq!(ctl.done(node, "services"), "no services\n");
+    assert!(ctl.run_failing(node, "kv export").contains("may not read"));
+    assert_eq!(ctl.run_ok(node, "services"), "no services\n");
     *ctl.token.borrow_mut() = root;
-    ctl.done(node, "acl policy delete part");
-    ctl.done(node, "kv delete other/size");
+    ctl.run_ok(node, "acl policy delete part");
+    ctl.run_ok(node, "kv delete other/size");
 }
 
 /// Tests roles and login methods.
@@ -93,29 +93,29 @@ fn logins(ctl: &Ctl, node: SocketAddr) {
     for description in ["one", "two"] {
         let role = json!({ "Name": "app", "Description": description, "Policies": [{ "Name": "app" }] }).to_string();
         assert_eq!(ctl.with_stdin(node, "acl role write -", &role), (Some(0), "written: app\n".to_owned()));
-        assert!(ctl.done(node, "acl role list").contains(description));
+        assert!(ctl.run_ok(node, "acl role list").contains(description));
     }
     assert_eq!(ctl.json(node, "acl role show app")["Policies"][0]["Name"], "app");
     let made = ctl.json(node, "acl token create --role app");
     assert_eq!(made["Roles"][0]["Name"], "app");
-    ctl.done(node, &format!("acl token delete {}", made["AccessorID"].as_str().unwrap().to_uppercase()));
+    ctl.run_ok(node, &format!("acl token delete {}", made["AccessorID"].as_str().unwrap().to_uppercase()));
     let keys = json!({ "JWTValidationPubKeys": [PUBLIC_KEY], "ClaimMappings": { "sub": "who" } });
     let method = json!({ "Name": "ci", "Type": "jwt", "Config": keys }).to_string();
     assert_eq!(ctl.with_stdin(node, "acl method write -", &method), (Some(0), "written: ci\n".to_owned()));
     // A user changes a method by writing back the output of `show`.
-    let shown = ctl.done(node, "acl method show ci");
+    let shown = ctl.run_ok(node, "acl method show ci");
     assert_eq!(ctl.with_stdin(node, "acl method write -", &shown).0, Some(0));
-    assert!(ctl.done(node, "acl method list").contains("ci"));
+    assert!(ctl.run_ok(node, "acl method list").contains("ci"));
     let rule = json!({ "AuthMethod": "ci", "BindType": "role", "BindName": "app" }).to_string();
     assert_eq!(ctl.with_stdin(node, "acl rule write -", &rule).0, Some(0));
     let id = ctl.json(node, "acl rule list")[0]["ID"].as_str().unwrap().to_owned();
     assert_eq!(ctl.json(node, &format!("acl rule show {id}"))["BindName"], "app");
     let (code, _) = ctl.with_stdin(node, "acl login ci -", "no signed token");
     assert_eq!(code, Some(1));
-    assert!(ctl.failed(node, "acl logout").contains("not created by a login"));
-    ctl.done(node, &format!("acl rule delete {id}"));
-    ctl.done(node, "acl method delete ci");
-    ctl.done(node, "acl role delete app");
+    assert!(ctl.run_failing(node, "acl logout").contains("not created by a login"));
+    ctl.run_ok(node, &format!("acl rule delete {id}"));
+    ctl.run_ok(node, "acl method delete ci");
+    ctl.run_ok(node, "acl role delete app");
 }
 
 /// The private key no longer exists.

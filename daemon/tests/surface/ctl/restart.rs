@@ -7,8 +7,12 @@ use crate::support::{Cluster, wait_until};
 fn a_node_may_restart_only_while_a_majority_is_well_without_it() {
     let (cluster, ctl) = (Cluster::start(3), Ctl::new());
     let leader = &cluster.nodes[cluster.leader()];
-    let asked = ctl.json(leader.http, "cluster can-restart --wait 20s");
-    assert_eq!((asked["can_restart"].clone(), asked["leads_others"].clone()), (true.into(), true.into()), "{asked}");
+    let requested = ctl.json(leader.http, "cluster can-restart --wait 20s");
+    assert_eq!(
+        (requested["can_restart"].clone(), requested["leads_others"].clone()),
+        (true.into(), true.into()),
+        "{requested}"
+    );
     let moved = ctl.json(leader.http, "cluster can-restart --hand-over --wait 20s");
     assert_eq!((moved["can_restart"].clone(), moved["leads_others"].clone()), (true.into(), false.into()), "{moved}");
     let new_leader = &cluster.nodes[cluster.leader()];
@@ -17,26 +21,26 @@ fn a_node_may_restart_only_while_a_majority_is_well_without_it() {
     third.kill9();
     // The leader may not have noticed the failure yet.
     let output = ctl.run(leader.http, "cluster can-restart");
-    let told = text(&output.stdout);
-    assert_eq!(output.status.code(), Some(1), "{told}");
-    assert!(told.contains(&format!("not healthy: {}", third.name)), "{told}");
+    let reported = text(&output.stdout);
+    assert_eq!(output.status.code(), Some(1), "{reported}");
+    assert!(reported.contains(&format!("not healthy: {}", third.name)), "{reported}");
     third.start();
-    ctl.done(leader.http, "cluster can-restart --wait 30s");
+    ctl.run_ok(leader.http, "cluster can-restart --wait 30s");
 }
 
 #[test]
 fn of_two_nodes_that_want_to_restart_one_has_to_wait_until_the_other_is_back() {
     let (cluster, ctl) = (Cluster::start(3), Ctl::new());
     let [first, second] = [0, 1].map(|at| &cluster.nodes[cluster.followers()[at]]);
-    ctl.done(first.http, "cluster can-restart --hand-over --wait 20s");
+    ctl.run_ok(first.http, "cluster can-restart --hand-over --wait 20s");
     // A repeated request succeeds, because it is still this node's turn.
-    ctl.done(first.http, "cluster can-restart --hand-over");
+    ctl.run_ok(first.http, "cluster can-restart --hand-over");
     let output = ctl.run(second.http, "cluster can-restart --hand-over");
-    let told = text(&output.stdout);
-    assert_eq!(output.status.code(), Some(1), "{told}");
-    assert!(told.contains(&format!("{} is restarting", first.name)), "{told}");
+    let reported = text(&output.stdout);
+    assert_eq!(output.status.code(), Some(1), "{reported}");
+    assert!(reported.contains(&format!("{} is restarting", first.name)), "{reported}");
     // A request without --hand-over is not blocked, and takes no turn.
-    ctl.done(second.http, "cluster can-restart --wait 20s");
+    ctl.run_ok(second.http, "cluster can-restart --wait 20s");
     first.terminate();
     first.start();
     wait_until("it gives its turn back when it is well again", || {
@@ -44,6 +48,6 @@ fn of_two_nodes_that_want_to_restart_one_has_to_wait_until_the_other_is_back() {
         if output.status.success() { Ok(()) } else { Err(text(&output.stdout)) }
     });
     let output = ctl.run(first.http, "cluster can-restart --hand-over");
-    let told = text(&output.stdout);
-    assert!(told.contains(&format!("{} is restarting", second.name)), "{told}");
+    let reported = text(&output.stdout);
+    assert!(reported.contains(&format!("{} is restarting", second.name)), "{reported}");
 }

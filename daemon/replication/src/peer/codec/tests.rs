@@ -1,5 +1,5 @@
 use super::*;
-use crate::mangled::survive;
+use crate::mangled::fuzz;
 use crate::raft_types::{
     CommittedLeaderId, Entry, EntryPayload, LeaderId, LogId, Membership, NodeInfo, Proposal, StoredMembership,
 };
@@ -183,10 +183,10 @@ fn mangled_messages_of_peers_are_refused_without_a_panic() {
     let request = AppendEntriesRequest { vote: vote_value, prev_log_id: Some(id), entries, leader_commit: Some(id) };
     let mut out = Vec::new();
     put_append(&mut out, (&request, QuorumStatus::CutOff), usize::MAX);
-    survive(&[out], |bytes| drop(append(&Bytes::copy_from_slice(bytes))));
+    fuzz(&[out], |bytes| drop(append(&Bytes::copy_from_slice(bytes))));
     let meta = SnapshotMeta { last_log_id: Some(id), last_membership: StoredMembership::new(Some(id), membership) };
     let begin = SnapshotBegin { vote: vote_value, meta, len: 5, sha256: [7; 32] };
-    survive(&[written(|out| put_snapshot_begin(out, &begin))], |bytes| drop(snapshot_begin(bytes)));
+    fuzz(&[written(|out| put_snapshot_begin(out, &begin))], |bytes| drop(snapshot_begin(bytes)));
     let ask = VoteRequest { vote: vote_value, last_log_id: Some(id), leadership_transfer: true };
     let reported = VoteResponse { vote: vote_value, last_log_id: Some(id), vote_granted: true };
     let hand_over = TransferLeaderRequest::new(vote_value, 2, Some(id));
@@ -197,7 +197,7 @@ fn mangled_messages_of_peers_are_refused_without_a_panic() {
         written(|out| put_append_response(out, &AppendEntriesResponse::PartialSuccess(Some(id)))),
         written(|out| put_snapshot_response(out, &SnapshotResponse { vote: vote_value })),
     ];
-    survive(&samples, |bytes| {
+    fuzz(&samples, |bytes| {
         let _ = (vote(bytes), vote_response(bytes), transfer(bytes), transfer_response(bytes), append_response(bytes));
         drop(snapshot_response(bytes));
     });

@@ -1,5 +1,5 @@
 use super::*;
-use crate::mangled::survive;
+use crate::mangled::fuzz;
 use crate::raft_types::{CommittedLeaderId, LogId};
 use crate::storage::IndexedDigest;
 use bytes::Bytes;
@@ -198,7 +198,7 @@ fn unknown_versions_and_kinds_of_messages_are_refused() {
 
 /// Decodes damaged copies of this response.
 fn decode_mutated<A: PeerResponse>(response: A) {
-    survive(&[response.encode().to_vec()], |bytes| drop(PeerResult::<A>::decode(bytes)));
+    fuzz(&[response.encode().to_vec()], |bytes| drop(PeerResult::<A>::decode(bytes)));
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn mangled_messages_of_members_are_refused_without_a_panic() {
         Request::SessionTimes { sessions: vec![[1; 16], [2; 16]] },
         Request::Member { request: b"request" },
     ];
-    survive(&requests.map(|request| request.encode()), |bytes| drop(Request::decode(bytes)));
+    fuzz(&requests.map(|request| request.encode()), |bytes| drop(Request::decode(bytes)));
     let done =
         MembershipOutcome { id: 3, name: "c".into(), done: Completion::Later("w".into()), voters: 2, tolerance: 0 };
     let members = vec![MemberDigest { id: 3, name: "c".into(), voter: true, digest: Err("w".into()), fenced: false }];

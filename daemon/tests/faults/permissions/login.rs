@@ -1,6 +1,6 @@
 //! Logins with signed tokens of an issuer, which is a real web server.
 
-use super::{Guarded, ask, done};
+use super::{AclCluster, expect_ok, send_as};
 use crate::support::{Cluster, Reply};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use konsul_api::acl::{AuthMethod, BindingRule, Token};
@@ -15,9 +15,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Signs tokens, and publishes all keys that it has had so far.
 struct Issuer {
-    at: SocketAddr,
+    address: SocketAddr,
     keys: Arc<Mutex<Vec<EcdsaKeyPair>>>,
-    asked: Arc<AtomicUsize>,
+    request_count: Arc<AtomicUsize>,
 }
 
 fn key() -> EcdsaKeyPair {
@@ -38,9 +38,9 @@ fn jwk(number: usize, key: &EcdsaKeyPair) -> Value {
 impl Issuer {
     fn start() -> Issuer {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let at = listener.local_addr().unwrap();
-        let (keys, asked) = (Arc::new(Mutex::new(vec![key()])), Arc::new(AtomicUsize::new(0)));
-        let issuer = Issuer { at, keys: Arc::clone(&keys), asked: Arc::clone(&asked) };
+        let address = listener.local_addr().unwrap();
+        let (keys, requested) = (Arc::new(Mutex::new(vec![key()])), Arc::new(AtomicUsize::new(0)));
+        let issuer = Issuer { address, keys: Arc::clone(&keys), request_count: Arc::clone(&requested) };
         // The thread ends with the process of the tests.
         std::thread::spawn(move || {
             for stream in listener.incoming() {
@@ -50,9 +50,9 @@ impl Issuer {
                 reader.read_line(&mut line).unwrap();
                 let mut rest = String::new();
                 while reader.read_line(&mut rest).is_ok_and(|bytes| bytes > 2) {}
-                asked.fetch_add(1, Ordering::Relaxed);
+                requested.fetch_add(1, Ordering::Relaxed);
                 let body = if line.contains("openid-configuration") {
-                    json!({ "issuer": format!("http://{at}"), "jwks_uri": format!("http://{at}/keys") })
+                    json!({ "issuer": format!("http://{address}"), "jwks_uri": format!("http://{address}/keys") })
                 } else {
                     let keys = keys.lock().unwrap();
                     json!({ "keys": keys.iter().enumerate().map(|(n, key)| jwk(n, key)).collect::<Vec<_>>() })
@@ -69,7 +69,7 @@ impl Issuer {
         let keys = self.keys.lock().unwrap();
         let header = json!({ "alg": "ES256", "kid": format!("k{}", keys.len() - 1) });
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-        let mut all = json!({ "iss": format!("http://{}", self.at), "aud": "konsul", "exp": now + 300 });
+        let mut all = json!({ "iss": format!("http://{}", self.address), "aud": "konsul", "exp": now + 300 });
         all.as_object_mut().unwrap().extend(claims.as_object().unwrap().clone());
         let message = format!("{}.{}", text(header.to_string().as_bytes()), text(all.to_string().as_bytes()));
         let signature = keys.last().unwrap().sign(&SystemRandom::new(), message.as_bytes()).unwrap();
@@ -77,18 +77,18 @@ impl Issuer {
     }
 }
 
-impl Guarded {
+impl AclCluster {
     fn login(&self, on: usize, token: &str) -> Reply {
         let body = json!({ "AuthMethod": "nomad", "BearerToken": token, "Meta": { "job": "web" } }).to_string();
-        ask(&self.cluster.nodes[on], "", "POST /v1/acl/login", &body)
+        send_as(&self.cluster.nodes[on], "", "POST /v1/acl/login", &body)
     }
 }
 
 #[test]
-fn programs_log_in_with_the_signed_tokens_of_an_issuer() {
-    let guarded = Guarded::of(Cluster::start(3));
+fn applications_log_in_with_the_signed_tokens_of_an_issuer() {
+    let guarded = AclCluster::of(Cluster::start(3));
     let issuer = Issuer::start();
-    let url = format!("http://{}", issuer.at);
+    let url = format!("http://{}", issuer.address);
     let config = |url: &str| {
         let claims = json!({ "job": "job", "space": "space" });
         json!({ "OIDCDiscoveryURL": url, "BoundAudiences": ["konsul"], "ClaimMappings": claims })
@@ -96,19 +96,21 @@ fn programs_log_in_with_the_signed_tokens_of_an_issuer() {
     let method = |config: Value| json!({ "Name": "nomad", "Type": "jwt", "MaxTokenTTL": "1h", "Config": config });
     // An issuer that does not answer is detected at once.
     let nobody = format!("http://{}", crate::support::own_address());
-    let wrong = ask(guarded.node(), &guarded.root, "PUT /v1/acl/auth-method", &method(config(&nobody)).to_string());
+    let wrong = send_as(guarded.node(), &guarded.root, "PUT /v1/acl/auth-method", &method(config(&nobody)).to_string());
     assert!(wrong.status == 500 && wrong.text().contains("error checking OIDCDiscoveryURL"), "{wrong}");
     let made: AuthMethod =
-        serde_json::from_value(guarded.rule("PUT /v1/acl/auth-method", &method(config(&url)))).unwrap();
+        serde_json::from_value(guarded.root_request("PUT /v1/acl/auth-method", &method(config(&url)))).unwrap();
     assert_eq!((made.max_token_ttl.as_str(), &made.config), ("1h0m0s", &config(&url)));
 
     let role = json!({ "Name": "space-app", "Policies": [{ "Name": "app" }] });
-    guarded
-        .rule("PUT /v1/acl/policy", &json!({ "Name": "app", "Rules": "key_prefix \"app/\" { policy = \"write\" }" }));
-    guarded.rule("PUT /v1/acl/role", &role);
+    guarded.root_request(
+        "PUT /v1/acl/policy",
+        &json!({ "Name": "app", "Rules": "key_prefix \"app/\" { policy = \"write\" }" }),
+    );
+    guarded.root_request("PUT /v1/acl/role", &role);
     let bind = |selector: &str, kind: &str, name: &str| {
         let rule = json!({ "AuthMethod": "nomad", "Selector": selector, "BindType": kind, "BindName": name });
-        serde_json::from_value::<BindingRule>(guarded.rule("PUT /v1/acl/binding-rule", &rule)).unwrap()
+        serde_json::from_value::<BindingRule>(guarded.root_request("PUT /v1/acl/binding-rule", &rule)).unwrap()
     };
     bind("\"space\" in value", "role", "space-${value.space}");
     bind("\"job\" in value", "service", "${value.job}");
@@ -119,61 +121,62 @@ fn programs_log_in_with_the_signed_tokens_of_an_issuer() {
     assert!(nothing.status == 403 && nothing.text().contains("no binding rule"), "{nothing}");
 
     let login: Token =
-        serde_json::from_value(done(&guarded.login(1, &issuer.sign(&json!({ "job": "web", "space": "app" })))))
+        serde_json::from_value(expect_ok(&guarded.login(1, &issuer.sign(&json!({ "job": "web", "space": "app" })))))
             .unwrap();
     assert_eq!((login.auth_method.as_str(), login.roles[0].name.as_str()), ("nomad", "space-app"));
     assert_eq!(login.service_identities[0].service_name, "web");
     assert!(login.description.contains("\"job\":\"web\"") && login.expiration_time.is_some());
     for node in &guarded.cluster.nodes {
-        done(&ask(node, &login.secret_id, "PUT /v1/kv/app/a", "1"));
-        assert_eq!(ask(node, &login.secret_id, "PUT /v1/kv/other", "1").status, 403);
+        expect_ok(&send_as(node, &login.secret_id, "PUT /v1/kv/app/a", "1"));
+        assert_eq!(send_as(node, &login.secret_id, "PUT /v1/kv/other", "1").status, 403);
     }
     // After a new key appeared, the nodes ask the issuer once, and not for each login.
-    let before = issuer.asked.load(Ordering::Relaxed);
+    let before = issuer.request_count.load(Ordering::Relaxed);
     for _ in 0..5 {
-        done(&guarded.login(1, &issuer.sign(&json!({ "job": "web" }))));
+        expect_ok(&guarded.login(1, &issuer.sign(&json!({ "job": "web" }))));
     }
-    assert_eq!(issuer.asked.load(Ordering::Relaxed), before);
+    assert_eq!(issuer.request_count.load(Ordering::Relaxed), before);
 
     // A client that logs out loses its token. Deleting the method deletes the tokens of all other logins.
-    assert_eq!(ask(guarded.node(), &guarded.root, "POST /v1/acl/logout", "").status, 403);
-    done(&ask(guarded.node(), &login.secret_id, "POST /v1/acl/logout", ""));
-    let gone = ask(&guarded.cluster.nodes[2], &login.secret_id, "GET /v1/kv/app/a", "");
+    assert_eq!(send_as(guarded.node(), &guarded.root, "POST /v1/acl/logout", "").status, 403);
+    expect_ok(&send_as(guarded.node(), &login.secret_id, "POST /v1/acl/logout", ""));
+    let gone = send_as(&guarded.cluster.nodes[2], &login.secret_id, "GET /v1/kv/app/a", "");
     assert_eq!((gone.status, gone.text().as_str()), (403, "ACL not found"));
-    let other: Token = serde_json::from_value(done(&guarded.login(2, &issuer.sign(&json!({ "job": "db" }))))).unwrap();
-    guarded.rule("DELETE /v1/acl/auth-method/nomad", &Value::Null);
-    assert_eq!(ask(guarded.node(), &other.secret_id, "GET /v1/acl/token/self", "").status, 403);
-    assert_eq!(guarded.rule("GET /v1/acl/binding-rules", &Value::Null), json!([]));
+    let other: Token =
+        serde_json::from_value(expect_ok(&guarded.login(2, &issuer.sign(&json!({ "job": "db" }))))).unwrap();
+    guarded.root_request("DELETE /v1/acl/auth-method/nomad", &Value::Null);
+    assert_eq!(send_as(guarded.node(), &other.secret_id, "GET /v1/acl/token/self", "").status, 403);
+    assert_eq!(guarded.root_request("GET /v1/acl/binding-rules", &Value::Null), json!([]));
 }
 
 #[test]
 fn a_login_gets_policies_and_an_imported_login_can_log_out() {
-    let guarded = Guarded::of(Cluster::start(1));
-    let status = |line: &str, body: Value| ask(guarded.node(), &guarded.root, line, &body.to_string()).status;
+    let guarded = AclCluster::of(Cluster::start(1));
+    let status = |line: &str, body: Value| send_as(guarded.node(), &guarded.root, line, &body.to_string()).status;
     let issuer = Issuer::start();
-    let config = json!({ "JWKSURL": format!("http://{}/keys", issuer.at), "BoundAudiences": ["konsul"],
+    let config = json!({ "JWKSURL": format!("http://{}/keys", issuer.address), "BoundAudiences": ["konsul"],
         "ClaimMappings": { "job": "job" } });
-    guarded.rule("PUT /v1/acl/auth-method", &json!({ "Name": "nomad", "Type": "jwt", "Config": config }));
+    guarded.root_request("PUT /v1/acl/auth-method", &json!({ "Name": "nomad", "Type": "jwt", "Config": config }));
     for (name, expected) in [("builtin/global-read-only", 200), ("jobs/web", 200), ("/a", 500), ("a/b/c", 500)] {
         assert_eq!(status("PUT /v1/acl/policy", json!({ "Name": name })), expected, "{name}");
     }
     assert_eq!(status("PUT /v1/acl/role", json!({ "Name": "jobs/web" })), 500);
     let id = "00000000-0000-0000-0000-000000000002";
     assert_eq!(status(&format!("DELETE /v1/acl/policy/{id}"), Value::Null), 500);
-    assert_eq!(guarded.rule("GET /v1/acl/policy/name/builtin/global-read-only", &Value::Null)["ID"], id);
+    assert_eq!(guarded.root_request("GET /v1/acl/policy/name/builtin/global-read-only", &Value::Null)["ID"], id);
 
     let rule = |kind, name| json!({ "AuthMethod": "nomad", "BindType": kind, "BindName": name });
     let login = |job| guarded.login(0, &issuer.sign(&json!({ "job": job })));
     assert_eq!(status("PUT /v1/acl/binding-rule", rule("role", "policy:web")), 500);
-    let stored = guarded.rule("PUT /v1/acl/binding-rule", &rule("policy", "${value.job}"));
+    let stored = guarded.root_request("PUT /v1/acl/binding-rule", &rule("policy", "${value.job}"));
     assert_eq!([&stored["BindType"], &stored["BindName"]], ["policy", "${value.job}"]);
     assert_eq!([login("web").status, login("jobs/web").status], [403, 500]);
-    guarded.rule("PUT /v1/acl/binding-rule", &rule("policy", "jobs/${value.job}"));
-    assert_eq!(done(&login("web"))["Policies"][0]["Name"], "jobs/web");
+    guarded.root_request("PUT /v1/acl/binding-rule", &rule("policy", "jobs/${value.job}"));
+    assert_eq!(expect_ok(&login("web"))["Policies"][0]["Name"], "jobs/web");
 
     for (query, method, expected) in [("?imported", "nomad", 200), ("?imported", "other", 403), ("", "nomad", 403)] {
-        let token = guarded.rule(&format!("PUT /v1/acl/token{query}"), &json!({ "AuthMethod": method }));
-        let logout = ask(guarded.node(), token["SecretID"].as_str().unwrap(), "POST /v1/acl/logout", "");
+        let token = guarded.root_request(&format!("PUT /v1/acl/token{query}"), &json!({ "AuthMethod": method }));
+        let logout = send_as(guarded.node(), token["SecretID"].as_str().unwrap(), "POST /v1/acl/logout", "");
         assert_eq!(logout.status, expected, "{query} {method}");
     }
 }

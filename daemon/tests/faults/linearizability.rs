@@ -4,10 +4,10 @@
 use crate::support::cluster::Disk;
 use crate::support::flood::flood;
 use crate::support::history::{Event, Op, Ret, Value, check};
-use crate::support::wait::so;
-use crate::support::workload::{PAUSE, outcome};
+use crate::support::wait::ensure;
+use crate::support::workload::{REQUEST_INTERVAL, outcome};
 use crate::support::{
-    Cluster, Failed, Http, Options, Outcome, Reply, Timing, Writers, agents, mount, net, skip, wait_until,
+    Cluster, Http, Options, Outcome, Reply, RequestError, Timing, Writers, agents, mount, net, skip, wait_until,
 };
 use konsul_api::kv::KvEntry;
 use konsul_api::session::SessionCreated;
@@ -30,18 +30,22 @@ const KEYS_AT_A_TIME: usize = 4;
 struct Shared {
     stop: AtomicBool,
     /// Number of operations that have begun. It determines the keys in use.
-    begun: AtomicUsize,
+    started_ops: AtomicUsize,
     /// Each value is used only once.
     last_value: AtomicU64,
 }
 
 impl Shared {
     fn new() -> Arc<Shared> {
-        Arc::new(Shared { stop: AtomicBool::new(false), begun: AtomicUsize::new(0), last_value: AtomicU64::new(0) })
+        Arc::new(Shared {
+            stop: AtomicBool::new(false),
+            started_ops: AtomicUsize::new(0),
+            last_value: AtomicU64::new(0),
+        })
     }
 
     fn next_key(&self, rng: &mut SmallRng) -> usize {
-        let begun = self.begun.fetch_add(1, Ordering::Relaxed);
+        let begun = self.started_ops.fetch_add(1, Ordering::Relaxed);
         begun / (OPS_PER_KEY * KEYS_AT_A_TIME) * KEYS_AT_A_TIME + rng.random_range(0..KEYS_AT_A_TIME)
     }
 
@@ -51,7 +55,7 @@ impl Shared {
 }
 
 /// Returns the value and the modify index in the response to a read, or `None` if the read was refused.
-fn read(result: &Result<Reply, Failed>) -> Option<(Value, u64)> {
+fn read(result: &Result<Reply, RequestError>) -> Option<(Value, u64)> {
     let reply = result.as_ref().ok()?;
     match reply.status {
         404 => Some((None, 0)),
@@ -69,7 +73,7 @@ fn session(nodes: &[SocketAddr]) -> String {
     wait_until("a session", || {
         let body = br#"{"NodeChecks":[],"LockDelay":"0s"}"#;
         let reply = Http::new(nodes[0]).request("PUT", "/v1/session/create", body).map_err(|e| e.to_string())?;
-        so(reply.status == 200, reply.to_string())?;
+        ensure(reply.status == 200, reply.to_string())?;
         Ok(reply.json::<SessionCreated>().id)
     })
 }
@@ -138,7 +142,7 @@ fn client(nodes: &[SocketAddr], number: usize, seed: u64, shared: &Shared) -> Ve
         // A stopped node refuses at once, and a pause keeps the client from using up the keys. Otherwise half of the operations follow the
         // previous one immediately, because that reveals stale reads.
         if result.is_err() || rng.random() {
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(REQUEST_INTERVAL);
         }
     }
     events
@@ -157,13 +161,13 @@ enum Fault {
 }
 
 /// Causes a fault of the leader, checks the invariants while it lasts, and repairs it.
-fn trouble(cluster: &Cluster, recording: &Recording, fault: Fault) {
+fn inject_fault(cluster: &Cluster, recording: &Recording, fault: Fault) {
     let leader = cluster.leader();
     let node = &cluster.nodes[leader];
     println!("{fault:?} of {}", node.name);
     let disk = node.data_dir.parent().unwrap();
     let wait_replaced = || {
-        cluster.leader_among(&cluster.but(&[leader]));
+        cluster.leader_among(&cluster.nodes_except(&[leader]));
         cluster.assert_invariants(&[leader]);
     };
     match fault {
@@ -201,7 +205,7 @@ fn trouble(cluster: &Cluster, recording: &Recording, fault: Fault) {
         Fault::FailedCommit => {
             let file = node.state_file();
             mount::set_immutable(&file, true);
-            assert_eq!(node.ended().code(), Some(1));
+            assert_eq!(node.wait_exit().code(), Some(1));
             wait_replaced();
             mount::set_immutable(&file, false);
             node.start();
@@ -233,15 +237,15 @@ impl Recording {
 
     /// Waits until the clients have begun this many more operations.
     pub(crate) fn wait_progress(&self, more: usize) {
-        let before = self.shared.begun.load(Ordering::Relaxed);
+        let before = self.shared.started_ops.load(Ordering::Relaxed);
         wait_until(&format!("{more} more operations"), || {
-            let now = self.shared.begun.load(Ordering::Relaxed) - before;
-            so(now >= more, format!("{now} more"))
+            let now = self.shared.started_ops.load(Ordering::Relaxed) - before;
+            ensure(now >= more, format!("{now} more"))
         });
     }
 
     /// Checks that the history of each key is that of a single register, and that there were at least this many operations.
-    pub(crate) fn judge(self, operations_min: usize) {
+    pub(crate) fn assert_linearizable(self, operations_min: usize) {
         let seed = self.seed;
         if let Err(why) = self.verdict(operations_min) {
             panic!("seed {seed}: {why}");
@@ -268,12 +272,12 @@ impl Drop for Recording {
 }
 
 /// Requests time out early, because every operation without a response makes the search longer.
-const IMPATIENT: &str = "hold = \"1s\"\npropose_timeout = \"1s\"";
+const SHORT_TIMEOUTS: &str = "hold = \"1s\"\npropose_timeout = \"1s\"";
 
 #[test]
 fn a_recorded_history_is_linearizable() {
-    let has_net = net::missing().inspect(|why| skip(&format!("the part with partitions: {why}"))).is_none();
-    let has_disks = mount::missing().inspect(|why| skip(&format!("the part with disks: {why}"))).is_none();
+    let has_net = net::skip_reason().inspect(|why| skip(&format!("the part with partitions: {why}"))).is_none();
+    let has_disks = mount::skip_reason().inspect(|why| skip(&format!("the part with disks: {why}"))).is_none();
     let mut faults = vec![Fault::Kill, Fault::Kill, Fault::Pause, Fault::Pause, Fault::DamagedState];
     if has_net {
         faults.extend([Fault::Isolation; 2]);
@@ -283,9 +287,9 @@ fn a_recorded_history_is_linearizable() {
     }
     let cluster = agents::with_agent(Options {
         nodes: 3,
-        raft: IMPATIENT,
+        raft: SHORT_TIMEOUTS,
         net: has_net,
-        disk: if has_disks { Disk::Each(mount::ext4) } else { Disk::Plain },
+        disk: if has_disks { Disk::PerNode(mount::ext4) } else { Disk::Plain },
         timing: Timing::Lan,
         ..Options::default()
     });
@@ -295,10 +299,10 @@ fn a_recorded_history_is_linearizable() {
     for fault in faults {
         // A period without faults.
         recording.wait_progress(200);
-        trouble(&cluster, &recording, fault);
+        inject_fault(&cluster, &recording, fault);
     }
     drop(flood);
-    recording.judge(1000);
+    recording.assert_linearizable(1000);
     cluster.assert_digests_equal();
 }
 
@@ -306,7 +310,7 @@ fn a_recorded_history_is_linearizable() {
 #[test]
 fn a_history_with_leader_reads_made_stale_on_purpose_is_rejected() {
     let http = "default_consistency = \"stale\"";
-    let cluster = Cluster::with(Options { nodes: 3, raft: IMPATIENT, http, ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 3, raft: SHORT_TIMEOUTS, http, ..Options::default() });
     let rejected = (0..5).find_map(|_| {
         let recording = Recording::start(&cluster.addresses());
         recording.wait_progress(2000);
@@ -381,8 +385,8 @@ fn assert_writes_have_indexes_of_their_own(cluster: &Cluster) {
                 let set = format!(r#"[{{"KV":{{"Verb":"set","Key":"hot","Value":"dg==","Flags":{number}}}}}]"#);
                 let reply = client.request("PUT", "/v1/txn", set.as_bytes()).unwrap();
                 assert_eq!(reply.status, 200, "{reply}");
-                let answer: serde_json::Value = reply.json();
-                answer["Results"][0]["KV"]["ModifyIndex"].as_u64().unwrap()
+                let response: serde_json::Value = reply.json();
+                response["Results"][0]["KV"]["ModifyIndex"].as_u64().unwrap()
             };
             (0..50).map(|n| index(writer * 50 + n)).collect::<Vec<u64>>()
         })

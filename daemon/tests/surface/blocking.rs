@@ -1,18 +1,18 @@
 //! Blocking queries: a write through the leader wakes a client that waits on a follower, and an index never decreases.
 
-use crate::client::{self, Address, Answer};
+use crate::client::{self, Address, RawResponse};
 use crate::support::{Cluster, Node, Options, wait_until};
 use crate::three_voters;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
-fn get(node: SocketAddr, path: &str) -> Answer {
+fn get(node: SocketAddr, path: &str) -> RawResponse {
     client::get(Address(node), path).unwrap_or_else(|e| panic!("GET {path}: {e}"))
 }
 
-fn index(answer: &Answer) -> u64 {
-    answer.header("X-Consul-Index").and_then(|index| index.parse().ok()).expect("every read returns an index")
+fn index(response: &RawResponse) -> u64 {
+    response.header("X-Consul-Index").and_then(|index| index.parse().ok()).expect("every read returns an index")
 }
 
 fn wait_for_waiters(node: &Node, wanted: u32) {
@@ -56,20 +56,20 @@ fn a_write_through_the_leader_wakes_all_watchers_of_a_follower_with_the_same_ind
 
 /// Repeats a blocking query like a watcher, and returns every index in the order of its arrival.
 fn follow(nodes: Vec<SocketAddr>, path: &'static str, stop: &AtomicBool) -> Vec<u64> {
-    let mut told = vec![1];
+    let mut reported = vec![1];
     for turn in 0.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let last = told[told.len() - 1];
+        let last = reported[reported.len() - 1];
         let path = format!("/v1/kv/{path}index={last}&wait=200ms");
-        let answer = get(nodes[turn % nodes.len()], &path);
+        let response = get(nodes[turn % nodes.len()], &path);
         // Without a leader the query fails, and the last index remains valid.
-        if answer.status != 500 {
-            told.push(index(&answer));
+        if response.status != 500 {
+            reported.push(index(&response));
         }
     }
-    told
+    reported
 }
 
 #[test]
@@ -113,16 +113,16 @@ fn an_index_never_goes_back_when_the_leader_changes_or_everything_is_restored() 
         }
         stop.store(true, Ordering::Relaxed);
         for (path, watcher) in watchers {
-            let told = watcher.join().unwrap();
-            assert!(told.len() > 3, "{path}: {told:?}");
-            assert!(told.is_sorted(), "{path} went back: {told:?}");
+            let reported = watcher.join().unwrap();
+            assert!(reported.len() > 3, "{path}: {reported:?}");
+            assert!(reported.is_sorted(), "{path} went back: {reported:?}");
         }
     });
     cluster.assert_digests_equal();
 }
 
 #[test]
-fn the_limit_of_waiters_refuses_one_more_and_takes_one_for_each_that_ends() {
+fn blocking_queries_beyond_the_limit_are_refused_until_one_ends() {
     let cluster = Cluster::with(Options { nodes: 1, http: "watches_max = 2", ..Options::default() });
     let node = &cluster.nodes[0];
     assert!(node.client().put("limit/0", "", b"v").unwrap().is_true());

@@ -3,7 +3,7 @@
 mod mistakes;
 mod random;
 
-use crate::support::ask;
+use crate::support::send_as;
 use crate::support::{Cluster, Node, Options, konsulctl};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -14,21 +14,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Runs konsulctl, which must end with this code, and returns what it prints to stdout and stderr.
 #[track_caller]
-fn ended(node: &Node, line: &str, code: i32) -> String {
+fn run_expecting(node: &Node, line: &str, code: i32) -> String {
     let output = konsulctl::run(node, line);
     let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap()).concat();
     assert_eq!(output.status.code(), Some(code), "konsulctl {line}: {text}");
     text
 }
 
-fn write(folder: &Path, name: &str, content: impl AsRef<[u8]>) {
-    let path = folder.join(name);
+fn write(directory: &Path, name: &str, content: impl AsRef<[u8]>) {
+    let path = directory.join(name);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, content).unwrap();
 }
 
 #[test]
-fn a_cluster_gets_all_keys_of_another_one_from_a_folder() {
+fn a_cluster_gets_all_keys_of_another_one_from_a_directory() {
     let from = Cluster::start(1);
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().join("config").display().to_string();
@@ -38,23 +38,23 @@ fn a_cluster_gets_all_keys_of_another_one_from_a_folder() {
         ops.push(json!({"op": "set", "key": odd, "value": "AP8K", "flags": 7}));
     }
     let body = json!({ "atomic": true, "ops": ops }).to_string();
-    assert_eq!(ask(&from.nodes[0], "", "PUT /v1/batch", &body).status, 200);
-    ended(&from.nodes[0], &format!("apply --init app {place}"), 0);
-    assert_eq!(ended(&from.nodes[0], &format!("diff {place}"), 0), "no difference in app/\n");
-    let original = konsulctl::done(&from.nodes[0], "kv export");
+    assert_eq!(send_as(&from.nodes[0], "", "PUT /v1/batch", &body).status, 200);
+    run_expecting(&from.nodes[0], &format!("apply --init app {place}"), 0);
+    assert_eq!(run_expecting(&from.nodes[0], &format!("diff {place}"), 0), "no difference in app/\n");
+    let original = konsulctl::run_ok(&from.nodes[0], "kv export");
     drop(from);
     let to = Cluster::start(1);
-    ended(&to.nodes[0], &format!("apply {place} --yes"), 0);
-    let copied = konsulctl::done(&to.nodes[0], "kv export");
+    run_expecting(&to.nodes[0], &format!("apply {place} --yes"), 0);
+    let copied = konsulctl::run_ok(&to.nodes[0], "kv export");
     assert!(copied == original && copied.lines().count() == 1005);
-    let index = |node: &Node| ask(node, "", "GET /v1/kv/?keys", "").header("x-consul-index").map(str::to_owned);
+    let index = |node: &Node| send_as(node, "", "GET /v1/kv/?keys", "").header("x-consul-index").map(str::to_owned);
     let before = index(&to.nodes[0]);
-    ended(&to.nodes[0], &format!("apply {place} --yes"), 0);
+    run_expecting(&to.nodes[0], &format!("apply {place} --yes"), 0);
     assert_eq!(index(&to.nodes[0]), before, "a second run writes nothing");
 }
 
 #[test]
-fn nothing_is_overwritten_that_was_not_on_the_screen() {
+fn apply_overwrites_nothing_that_its_plan_did_not_show() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let dir = tempfile::tempdir().unwrap();
@@ -65,14 +65,14 @@ fn nothing_is_overwritten_that_was_not_on_the_screen() {
             let (mut index, mut value, mut lost) = (0, String::new(), BTreeSet::new());
             for n in 0.. {
                 let wanted = format!("v{n}");
-                let reply = ask(node, "", &format!("PUT /v1/kv/app/color?cas={index}"), &wanted);
+                let reply = send_as(node, "", &format!("PUT /v1/kv/app/color?cas={index}"), &wanted);
                 let is_written = reply.text() == "true";
                 if is_written {
                     value = wanted;
                 } else if !value.is_empty() {
                     lost.insert(std::mem::take(&mut value));
                 }
-                let now: Value = ask(node, "", "GET /v1/kv/app/color", "").json();
+                let now: Value = send_as(node, "", "GET /v1/kv/app/color", "").json();
                 // Overwritten before it was read back.
                 if is_written && now[0]["Value"] == "cmVk" {
                     lost.insert(std::mem::take(&mut value));
@@ -83,7 +83,7 @@ fn nothing_is_overwritten_that_was_not_on_the_screen() {
                 }
                 // Without pauses of different lengths, the command could always be too late.
                 let wait = 10 * (n % 10 + 1);
-                ask(node, "", &format!("GET /v1/kv/app/color?index={index}&wait={wait}ms"), "");
+                send_as(node, "", &format!("GET /v1/kv/app/color?index={index}&wait={wait}ms"), "");
             }
             unreachable!("the numbers do not end")
         });
@@ -104,26 +104,26 @@ fn nothing_is_overwritten_that_was_not_on_the_screen() {
 }
 
 #[test]
-fn a_folder_deletes_only_keys_that_are_named() {
+fn a_directory_deletes_only_keys_that_are_named() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().display();
     for key in ["app/a", "app/b", "app/c", "other"] {
-        assert_eq!(ask(node, "", &format!("PUT /v1/kv/{key}"), "x").status, 200);
+        assert_eq!(send_as(node, "", &format!("PUT /v1/kv/{key}"), "x").status, 200);
     }
-    assert!(ended(node, &format!("apply {place} --yes --prune"), 2).contains("nothing to compare"));
+    assert!(run_expecting(node, &format!("apply {place} --yes --prune"), 2).contains("nothing to compare"));
     write(dir.path(), "kv/app/a", "x\n");
-    ended(node, &format!("apply {place} --yes"), 0);
-    assert!(ended(node, &format!("apply {place} --yes --prune"), 2).contains("--prune=all"));
-    assert_eq!(konsulctl::done(node, "kv list"), "app/a\napp/b\napp/c\nother");
+    run_expecting(node, &format!("apply {place} --yes"), 0);
+    assert!(run_expecting(node, &format!("apply {place} --yes --prune"), 2).contains("--prune=all"));
+    assert_eq!(konsulctl::run_ok(node, "kv list"), "app/a\napp/b\napp/c\nother");
     write(dir.path(), "kv/app/b", "x\n");
-    let difference = ended(node, &format!("diff {place}"), 1);
+    let difference = run_expecting(node, &format!("diff {place}"), 1);
     assert!(difference.starts_with("- app/c  (only with --prune)") && difference.lines().count() == 1, "{difference}");
-    ended(node, &format!("apply {place} --yes --prune"), 0);
-    assert_eq!(konsulctl::done(node, "kv list"), "app/a\napp/b\nother");
-    ended(node, "kv undo app/ --recurse --yes", 0);
-    assert_eq!(konsulctl::done(node, "kv list"), "app/a\napp/b\napp/c\nother");
+    run_expecting(node, &format!("apply {place} --yes --prune"), 0);
+    assert_eq!(konsulctl::run_ok(node, "kv list"), "app/a\napp/b\nother");
+    run_expecting(node, "kv undo app/ --recurse --yes", 0);
+    assert_eq!(konsulctl::run_ok(node, "kv list"), "app/a\napp/b\napp/c\nother");
 }
 
 /// After a large deletion, the history has no space for a second one, nor for the keys that are put back.
@@ -136,8 +136,8 @@ fn every_key_that_apply_deletes_can_be_restored() {
     let line = |n: u32| format!("{{\"key\":\"app/{n}\",\"value\":\"eA==\"}}\n");
     write(dir.path(), "kv/more.ndjson", (0..12_000).map(line).collect::<String>());
     write(dir.path(), "kv/app/kept", "x\n");
-    let count = || ended(node, "kv list", 0).lines().count();
-    ended(node, &format!("apply {place} --yes"), 0);
+    let count = || run_expecting(node, "kv list", 0).lines().count();
+    run_expecting(node, &format!("apply {place} --yes"), 0);
     assert_eq!(count(), 12_001);
     fs::remove_file(dir.path().join("kv/more.ndjson")).unwrap();
     let pruned = konsulctl::run(node, &format!("apply {place} --yes --prune=all"));
@@ -145,7 +145,7 @@ fn every_key_that_apply_deletes_can_be_restored() {
     assert!(text.contains("changes made, the rest was not") && text.contains("could not restore"), "{text}");
     assert!(count() < 12_001, "{text}");
     while count() < 12_001 {
-        ended(node, "kv undo app/ --recurse --yes", 0);
+        run_expecting(node, "kv undo app/ --recurse --yes", 0);
     }
 }
 
@@ -155,15 +155,15 @@ fn an_undoable_batch_reveals_no_values_and_deletes_no_tree() {
     let node = &cluster.nodes[0];
     let send = |token: &str, op: Value| {
         let body = json!({ "ops": [op] }).to_string();
-        ask(node, token, "PUT /v1/batch?undoable", &body)
+        send_as(node, token, "PUT /v1/batch?undoable", &body)
     };
     let tree = send("", json!({ "op": "delete-tree", "prefix": "app/" }));
     assert!(tree.status == 400 && tree.text().contains("does not support `delete-tree`"), "{tree}");
     // The history does not keep such a value.
-    assert_eq!(ask(node, "", "PUT /v1/kv/large", &"x".repeat((1 << 20) + 1)).status, 200);
+    assert_eq!(send_as(node, "", "PUT /v1/kv/large", &"x".repeat((1 << 20) + 1)).status, 200);
     let delete = json!({ "op": "delete", "key": "large" });
     assert_eq!(send("", delete.clone()).status, 409);
-    let root = konsulctl::done(node, "acl enable --anonymous none");
+    let root = konsulctl::run_ok(node, "acl enable --anonymous none");
     assert_eq!([send("", delete.clone()).status, send(&root, delete).status], [403, 409]);
 }
 
@@ -175,54 +175,54 @@ fn policies_and_roles_are_written_before_keys() {
     let place = dir.path().display();
     write(dir.path(), "acl/policies/web.hcl", "key_prefix \"web/\" { policy = \"read\" }\n");
     write(dir.path(), "acl/roles/web.json", r#"{"Name": "web", "Policies": [{"Name": "web"}]}"#);
-    let off = ended(node, &format!("diff {place}"), 1);
+    let off = run_expecting(node, &format!("diff {place}"), 1);
     assert!(off.contains("access control is off") && !off.contains("no difference"), "{off}");
-    assert!(ended(node, &format!("apply {place} --yes"), 0).contains("except 2 differences"));
-    konsulctl::done(node, "acl enable --watch");
+    assert!(run_expecting(node, &format!("apply {place} --yes"), 0).contains("except 2 differences"));
+    konsulctl::run_ok(node, "acl enable --watch");
     write(dir.path(), "kv/web/color", "red\n");
-    let difference = ended(node, &format!("diff {place}"), 1);
+    let difference = run_expecting(node, &format!("diff {place}"), 1);
     let marks: Vec<&str> = difference.lines().filter(|line| line.starts_with('+')).collect();
     assert_eq!(marks, ["+ policy web", "+ role web", "+ web/color  red"], "{difference}");
-    ended(node, &format!("apply {place} --yes"), 0);
-    assert_eq!(ended(node, &format!("diff {place}"), 0), "no difference in web/, policies and roles\n");
+    run_expecting(node, &format!("apply {place} --yes"), 0);
+    assert_eq!(run_expecting(node, &format!("diff {place}"), 0), "no difference in web/, policies and roles\n");
     write(dir.path(), "acl/policies/web.hcl", "key_prefix \"web/\" { policy = \"write\" }\n");
-    assert!(ended(node, &format!("diff {place}"), 1).starts_with("~ policy web\n    - key_prefix"));
+    assert!(run_expecting(node, &format!("diff {place}"), 1).starts_with("~ policy web\n    - key_prefix"));
     write(dir.path(), "acl/roles/web.json", r#"{"Name": "web", "Policies": [{"Name": "global-management"}]}"#);
-    assert!(ended(node, &format!("diff {place}"), 1).contains("+       \"Name\": \"global-management\""));
+    assert!(run_expecting(node, &format!("diff {place}"), 1).contains("+       \"Name\": \"global-management\""));
     write(dir.path(), "acl/roles/web.json", r#"{"Name": "web", "Policies": [{"Name": "web"}]}"#);
-    ended(node, &format!("apply {place} --yes"), 0);
-    assert!(konsulctl::done(node, "acl policy show web").contains("write"));
+    run_expecting(node, &format!("apply {place} --yes"), 0);
+    assert!(konsulctl::run_ok(node, "acl policy show web").contains("write"));
 }
 
 #[test]
-fn a_folder_owns_the_prefix_of_init_except_for_secrets_and_locks() {
+fn an_initialized_directory_owns_its_prefix_except_for_secrets_and_locks() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().display();
     for key in ["web/db/host", "web/db/port", "web/db/password", "web/old/flag", "web/job/.lock", "shop/a"] {
-        assert_eq!(ask(node, "", &format!("PUT /v1/kv/config/{key}"), "s3cret").status, 200);
+        assert_eq!(send_as(node, "", &format!("PUT /v1/kv/config/{key}"), "s3cret").status, 200);
     }
-    let mistyped = konsulctl::failed(node, &format!("apply --init config/web --ignore */pasword {place}"));
+    let mistyped = konsulctl::run_failing(node, &format!("apply --init config/web --ignore */pasword {place}"));
     assert!(mistyped.contains("matches no key") && !dir.path().join("kv").exists(), "{mistyped}");
-    let init = ended(node, &format!("apply --init config/web --ignore */password {place}"), 0);
+    let init = run_expecting(node, &format!("apply --init config/web --ignore */password {place}"), 0);
     assert!(init.starts_with("3 keys written"), "{init}");
     write(dir.path(), "kv/config/README.md", "The keys of web.\n");
     write(dir.path(), "kv/config/web/db/password", "CHANGEME\n");
     fs::rename(dir.path().join("kv/config/web/old"), dir.path().join("kv/config/web/new")).unwrap();
-    let plan = ended(node, &format!("apply {place} --yes --prune --hide-values"), 0);
+    let plan = run_expecting(node, &format!("apply {place} --yes --prune --hide-values"), 0);
     assert!(plan.starts_with("+ config/web/new/flag  (value hidden)\n- config/web/old/flag"), "{plan}");
     let kept = ["shop/a", "web/db/host", "web/db/password", "web/db/port", "web/job/.lock", "web/new/flag"];
-    assert_eq!(konsulctl::done(node, "kv list"), kept.map(|key| format!("config/{key}")).join("\n"));
-    let history: Value = ask(node, "", "GET /v1/cluster/history/config/?recurse", "").json();
+    assert_eq!(konsulctl::run_ok(node, "kv list"), kept.map(|key| format!("config/{key}")).join("\n"));
+    let history: Value = send_as(node, "", "GET /v1/cluster/history/config/?recurse", "").json();
     assert_eq!(history["changes"][0]["index"], history["changes"][1]["index"], "a rename is one change");
 
     // A job that may not read the secret works without it, but not with a file for it.
-    konsulctl::done(node, "acl enable");
+    konsulctl::run_ok(node, "acl enable");
     let rules = r#"key_prefix "config/web/" { policy = "write" } key "config/web/db/password" { policy = "deny" }"#;
     write(dir.path(), "job.hcl", rules);
-    konsulctl::done(node, &format!("acl policy write job {place}/job.hcl"));
-    let token: Value = serde_json::from_str(&konsulctl::done(node, "acl token create --policy job --json")).unwrap();
+    konsulctl::run_ok(node, &format!("acl policy write job {place}/job.hcl"));
+    let token: Value = serde_json::from_str(&konsulctl::run_ok(node, "acl token create --policy job --json")).unwrap();
     let as_job = |arguments: &[&str]| {
         let mut command = Command::new(crate::support::ctl::konsulctl());
         command.env("KONSUL_HTTP_ADDR", format!("http://{}", node.http));
@@ -231,31 +231,31 @@ fn a_folder_owns_the_prefix_of_init_except_for_secrets_and_locks() {
     };
     write(dir.path(), "kv/config/web/db/host", "db2\n");
     assert_eq!(as_job(&["apply", "--yes", "--prune"]), Some(0));
-    assert_eq!(konsulctl::done(node, "kv get config/web/db/host"), "db2");
-    assert_eq!(konsulctl::done(node, "kv get config/web/db/password"), "s3cret");
+    assert_eq!(konsulctl::run_ok(node, "kv get config/web/db/host"), "db2");
+    assert_eq!(konsulctl::run_ok(node, "kv get config/web/db/password"), "s3cret");
     fs::remove_file(dir.path().join("konsul-apply.toml")).unwrap();
     assert_eq!(as_job(&["diff"]), Some(2));
 }
 
 #[test]
-fn a_link_is_a_difference_and_its_key_stays() {
+fn a_symlink_is_reported_as_a_difference_and_its_key_stays() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().display();
     write(dir.path(), "kv/app/color", "red\n");
     std::os::unix::fs::symlink("color", dir.path().join("kv/app/shade")).unwrap();
-    konsulctl::done(node, "kv put app/shade blue");
-    assert!(ended(node, &format!("apply {place} --yes --prune=all"), 0).contains("except 1 difference"));
-    assert_eq!(konsulctl::done(node, "kv get app/shade"), "blue");
-    assert!(ended(node, &format!("diff {place} --json"), 1).contains("shade  (left out: it is a link"));
+    konsulctl::run_ok(node, "kv put app/shade blue");
+    assert!(run_expecting(node, &format!("apply {place} --yes --prune=all"), 0).contains("except 1 difference"));
+    assert_eq!(konsulctl::run_ok(node, "kv get app/shade"), "blue");
+    assert!(run_expecting(node, &format!("diff {place} --json"), 1).contains("shade  (left out: it is a link"));
 }
 
 #[test]
 fn an_invalid_file_is_named_before_the_first_write() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    konsulctl::done(node, "acl enable");
+    konsulctl::run_ok(node, "acl enable");
     let long_key = format!("kv/{}k", format!("{}/", "d".repeat(200)).repeat(6));
     for (name, content, why) in [
         ("acl/policies/web.hcl", r#"key "a" { policy = "raed" }"#, "raed"),
@@ -275,11 +275,11 @@ fn an_invalid_file_is_named_before_the_first_write() {
         write(dir.path(), "acl/policies/first.hcl", "operator = \"read\"\n");
         write(dir.path(), name, content);
         for command in ["diff", "apply --yes"] {
-            let error = ended(node, &format!("{command} {}", dir.path().display()), 2);
+            let error = run_expecting(node, &format!("{command} {}", dir.path().display()), 2);
             assert!(error.contains(name) && error.contains(why), "{error}");
         }
     }
-    assert!(!konsulctl::done(node, "acl policy list").contains("first"));
+    assert!(!konsulctl::run_ok(node, "acl policy list").contains("first"));
 }
 
 #[test]
@@ -288,16 +288,16 @@ fn a_policy_keeps_its_datacenters_and_a_role_is_shown_as_the_server_reads_it() {
     let node = &cluster.nodes[0];
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().display();
-    let root = konsulctl::done(node, "acl enable");
+    let root = konsulctl::run_ok(node, "acl enable");
     let policy = json!({ "Name": "staging", "Description": "ours", "Datacenters": ["staging"] });
-    let policy: Value = ask(node, &root, "PUT /v1/acl/policy", &policy.to_string()).json();
+    let policy: Value = send_as(node, &root, "PUT /v1/acl/policy", &policy.to_string()).json();
     write(dir.path(), "acl/policies/staging.hcl", "operator = \"write\"\n");
     let role = json!({ "name": "web", "policies": [{ "id": policy["ID"] }, { "name": "global-management" }] });
     write(dir.path(), "acl/roles/web.json", role.to_string());
-    let plan = ended(node, &format!("apply {place} --yes"), 0);
+    let plan = run_expecting(node, &format!("apply {place} --yes"), 0);
     assert!(plan.contains("\"Name\": \"staging\"") && plan.contains("global-management"), "{plan}");
-    ended(node, &format!("diff {place}"), 0);
-    konsulctl::done(node, &format!("acl policy write staging {place}/acl/policies/staging.hcl"));
-    let now: Value = ask(node, &root, "GET /v1/acl/policy/name/staging", "").json();
+    run_expecting(node, &format!("diff {place}"), 0);
+    konsulctl::run_ok(node, &format!("acl policy write staging {place}/acl/policies/staging.hcl"));
+    let now: Value = send_as(node, &root, "GET /v1/acl/policy/name/staging", "").json();
     assert_eq!([&now["Datacenters"], &now["Description"]], [&policy["Datacenters"], &policy["Description"]]);
 }

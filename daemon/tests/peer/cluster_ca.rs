@@ -13,7 +13,7 @@ pub(crate) fn now_ms() -> u64 {
     Clock::start().wall().as_millis()
 }
 
-pub(crate) fn authority() -> Ca {
+pub(crate) fn new_ca() -> Ca {
     Ca::create(CLUSTER, now_ms()).unwrap()
 }
 

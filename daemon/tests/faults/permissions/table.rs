@@ -1,6 +1,6 @@
 //! The truth table of Consul's access control, tested over HTTP. The numbers are those of the recording.
 
-use super::{Guarded, ask};
+use super::{AclCluster, send_as};
 use crate::support::Cluster;
 use serde_json::json;
 
@@ -16,7 +16,7 @@ const NEW: &str = r#"{"Node":"new","Address":"10.0.0.3","Service":{"Service":"we
 const GET_AND_SET: &str = r#"[{"KV":{"Verb":"get","Key":"app/a"}},{"KV":{"Verb":"set","Key":"app/a","Value":"eA=="}}]"#;
 const DENIED_AT_1: &str = r#"={"Results":null,"Errors":[{"OpIndex":1,"What":"Permission denied"}]}"#;
 
-const KEYS: &[Row] = &[
+const KEY_CASES: &[Row] = &[
     (
         1,
         &["kp app/ read"],
@@ -95,7 +95,7 @@ const KEYS: &[Row] = &[
     ),
 ];
 
-const OTHERS: &[Row] = &[
+const OTHER_CASES: &[Row] = &[
     (
         33,
         &["svc web read"],
@@ -220,7 +220,7 @@ const OTHERS: &[Row] = &[
 ];
 
 /// Requests for a cluster in which listing keys needs a separate permission.
-const LISTS: &[Row] = &[
+const LIST_CASES: &[Row] = &[
     (
         21,
         &["kp app/ read"],
@@ -263,10 +263,10 @@ fn policy(short: &str) -> String {
     short.split(';').map(rule).collect()
 }
 
-fn check(guarded: &Guarded, (number, rules, asked): &Row) {
+fn check(guarded: &AclCluster, (number, rules, requested): &Row) {
     let rules: Vec<String> = rules.iter().map(|short| policy(short)).collect();
     let token = guarded.token(&rules.iter().map(String::as_str).collect::<Vec<_>>()).secret_id;
-    for (at, (line, body, status, expected)) in asked.iter().enumerate() {
+    for (at, (line, body, status, expected)) in requested.iter().enumerate() {
         let line = line.replacen(' ', " /v1/", 1);
         let (method, path) = line.split_once(' ').unwrap();
         let between = if path.contains('?') { '&' } else { '?' };
@@ -290,25 +290,25 @@ fn check(guarded: &Guarded, (number, rules, asked): &Row) {
 
 #[test]
 fn consuls_truth_table_holds_over_http() {
-    let guarded = Guarded::of(Cluster::start(1));
+    let guarded = AclCluster::of(Cluster::start(1));
     let keys = ["app/a", "app/ab", "app/b", "app/x/1", "apple", "other"];
     let set = |key: &&str| json!({ "KV": { "Verb": "set", "Key": key, "Value": "eA==" } });
     let keys = serde_json::Value::Array(keys.iter().map(set).collect());
-    for row in KEYS {
-        guarded.rule("PUT /v1/kv/app/", &json!(""));
-        guarded.rule("DELETE /v1/kv/app/", &json!(""));
-        guarded.rule("PUT /v1/txn", &keys);
+    for row in KEY_CASES {
+        guarded.root_request("PUT /v1/kv/app/", &json!(""));
+        guarded.root_request("DELETE /v1/kv/app/", &json!(""));
+        guarded.root_request("PUT /v1/txn", &keys);
         check(&guarded, row);
     }
-    guarded.rule("PUT /v1/acl/mode", &json!({ "mode": "on", "key_list": true }));
-    guarded.rule("PUT /v1/txn", &keys);
-    LISTS.iter().for_each(|row| check(&guarded, row));
-    guarded.rule("PUT /v1/acl/mode", &json!({ "mode": "on", "key_list": false }));
-    for row in OTHERS {
+    guarded.root_request("PUT /v1/acl/mode", &json!({ "mode": "on", "key_list": true }));
+    guarded.root_request("PUT /v1/txn", &keys);
+    LIST_CASES.iter().for_each(|row| check(&guarded, row));
+    guarded.root_request("PUT /v1/acl/mode", &json!({ "mode": "on", "key_list": false }));
+    for row in OTHER_CASES {
         for (node, address) in [("h1", "10.0.0.1"), ("h2", "10.0.0.2")] {
             for service in ["web", "db"] {
                 let body = json!({ "Node": node, "Address": address, "Service": { "Service": service } });
-                guarded.rule("PUT /v1/catalog/register", &body);
+                guarded.root_request("PUT /v1/catalog/register", &body);
             }
         }
         check(&guarded, row);
@@ -317,10 +317,11 @@ fn consuls_truth_table_holds_over_http() {
 
 #[test]
 fn identities_and_roles_stand_for_their_rules() {
-    let guarded = Guarded::of(Cluster::start(1));
-    let token =
-        |body: serde_json::Value| guarded.rule("PUT /v1/acl/token", &body)["SecretID"].as_str().unwrap().to_owned();
-    let status = |token: &str, line: &str, body: &str| ask(guarded.node(), token, line, body).status;
+    let guarded = AclCluster::of(Cluster::start(1));
+    let token = |body: serde_json::Value| {
+        guarded.root_request("PUT /v1/acl/token", &body)["SecretID"].as_str().unwrap().to_owned()
+    };
+    let status = |token: &str, line: &str, body: &str| send_as(guarded.node(), token, line, body).status;
     // 48: a program that provides a service, and its proxy.
     let web = token(json!({ "ServiceIdentities": [{ "ServiceName": "web" }] }));
     for (name, expected) in [("web", 200), ("web-sidecar-proxy", 200), ("db", 403)] {
@@ -335,26 +336,27 @@ fn identities_and_roles_stand_for_their_rules() {
         assert_eq!(status(&host, "PUT /v1/catalog/register", &body), expected, "{datacenter} {node}");
     }
     // 51: the rules of a role have the same effect as those of the token itself.
-    guarded.rule("PUT /v1/acl/policy", &json!({ "Name": "app", "Rules": policy("kp app/ write") }));
-    let role = guarded.rule("PUT /v1/acl/role", &json!({ "Name": "deploy", "Policies": [{ "Name": "app" }] }));
+    guarded.root_request("PUT /v1/acl/policy", &json!({ "Name": "app", "Rules": policy("kp app/ write") }));
+    let role = guarded.root_request("PUT /v1/acl/role", &json!({ "Name": "deploy", "Policies": [{ "Name": "app" }] }));
     for (own, expected) in [("kp app/ read", 200), ("kp app/ deny", 403)] {
         let name = own.replace([' ', '/'], "-");
-        guarded.rule("PUT /v1/acl/policy", &json!({ "Name": name, "Rules": policy(own) }));
+        guarded.root_request("PUT /v1/acl/policy", &json!({ "Name": name, "Rules": policy(own) }));
         let token = token(json!({ "Policies": [{ "Name": name }], "Roles": [{ "ID": role["ID"] }] }));
         assert_eq!(status(&token, "PUT /v1/kv/app/a", "x"), expected, "{own}");
     }
     // 52: a token whose policy was deleted allows nothing, but still exists.
     let left = token(json!({ "Policies": [{ "Name": "app" }] }));
     assert_eq!(status(&left, "PUT /v1/kv/app/a", "x"), 200);
-    let policies = ask(guarded.node(), &guarded.root, "GET /v1/acl/policy/name/app", "").json::<serde_json::Value>();
-    guarded.rule(&format!("DELETE /v1/acl/policy/{}", policies["ID"].as_str().unwrap()), &json!(null));
+    let policies =
+        send_as(guarded.node(), &guarded.root, "GET /v1/acl/policy/name/app", "").json::<serde_json::Value>();
+    guarded.root_request(&format!("DELETE /v1/acl/policy/{}", policies["ID"].as_str().unwrap()), &json!(null));
     assert_eq!(status(&left, "PUT /v1/kv/app/a", "x"), 403);
     assert_eq!(status(&left, "GET /v1/acl/token/self", ""), 200);
 }
 
 #[test]
 fn the_check_of_another_service_cannot_be_taken_over() {
-    let guarded = Guarded::of(Cluster::start(1));
+    let guarded = AclCluster::of(Cluster::start(1));
     let token = guarded.token(&[&policy("svc web write")]).secret_id;
     let catalog = |service: &str| {
         let check = json!({ "CheckID": "probe", "Name": "probe", "ServiceID": service });
@@ -365,7 +367,7 @@ fn the_check_of_another_service_cannot_be_taken_over() {
         ("PUT /v1/catalog/register", &catalog as &dyn Fn(&str) -> serde_json::Value),
         ("PUT /v1/agent/service/register", &agent),
     ] {
-        guarded.rule(line, &body("db"));
-        assert_eq!(ask(guarded.node(), &token, line, &body("web").to_string()).status, 403, "{line}");
+        guarded.root_request(line, &body("db"));
+        assert_eq!(send_as(guarded.node(), &token, line, &body("web").to_string()).status, 403, "{line}");
     }
 }

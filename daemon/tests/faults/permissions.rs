@@ -4,9 +4,9 @@ mod login;
 mod names;
 mod table;
 
-use crate::support::ask;
 use crate::support::konsulctl;
-use crate::support::wait::so;
+use crate::support::send_as;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Http, Node, Options, Reply, net, skip, wait_until};
 use konsul_api::acl::Token;
 use konsuld::http::{Acl, Method, ROUTES, Route};
@@ -17,35 +17,35 @@ use std::time::Duration;
 const SECRET: &str = "hush";
 
 /// A cluster with enforced access control.
-struct Guarded {
+struct AclCluster {
     cluster: Cluster,
     /// The secret of the first management token.
     root: String,
 }
 
-fn done(reply: &Reply) -> Value {
+fn expect_ok(reply: &Reply) -> Value {
     assert_eq!(reply.status, 200, "{reply}");
     if reply.body.is_empty() { Value::Null } else { reply.json() }
 }
 
-impl Guarded {
-    fn of(cluster: Cluster) -> Guarded {
+impl AclCluster {
+    fn of(cluster: Cluster) -> AclCluster {
         let node = &cluster.nodes[0];
-        let by_address = ask(node, "", "PUT /v1/acl/mode", r#"{"mode":"watch"}"#);
+        let by_address = send_as(node, "", "PUT /v1/acl/mode", r#"{"mode":"watch"}"#);
         assert!(by_address.status == 403 && by_address.text().contains("admin.sock"), "{by_address}");
-        let root = konsulctl::done(node, "acl enable --anonymous none");
-        let again = ask(node, "", "PUT /v1/acl/bootstrap", "");
+        let root = konsulctl::run_ok(node, "acl enable --anonymous none");
+        let again = send_as(node, "", "PUT /v1/acl/bootstrap", "");
         assert!(again.status == 403 && again.text().contains("ACL bootstrap no longer allowed"), "{again}");
-        assert_eq!(ask(node, "", "PUT /v1/acl/bootstrap", r#"{"BootstrapSecret":"short"}"#).status, 400);
-        Guarded { root, cluster }
+        assert_eq!(send_as(node, "", "PUT /v1/acl/bootstrap", r#"{"BootstrapSecret":"short"}"#).status, 400);
+        AclCluster { root, cluster }
     }
 
     fn node(&self) -> &Node {
         &self.cluster.nodes[0]
     }
 
-    fn rule(&self, line: &str, body: &Value) -> Value {
-        done(&ask(self.node(), &self.root, line, &body.to_string()))
+    fn root_request(&self, line: &str, body: &Value) -> Value {
+        expect_ok(&send_as(self.node(), &self.root, line, &body.to_string()))
     }
 
     /// Creates a token with one policy for each of these texts.
@@ -54,26 +54,26 @@ impl Guarded {
             .iter()
             .map(|rules| {
                 let name = format!("p-{}", uuid::Uuid::new_v4());
-                self.rule("PUT /v1/acl/policy", &json!({ "Name": name, "Rules": rules }));
+                self.root_request("PUT /v1/acl/policy", &json!({ "Name": name, "Rules": rules }));
                 json!({ "Name": name })
             })
             .collect();
-        let made = self.rule("PUT /v1/acl/token", &json!({ "Policies": policies }));
+        let made = self.root_request("PUT /v1/acl/token", &json!({ "Policies": policies }));
         serde_json::from_value(made).unwrap()
     }
 
     /// Returns everything in the cluster that a client may not see without permissions.
-    fn everything(&self) -> Vec<Value> {
+    fn protected_data(&self) -> Vec<Value> {
         let paths = ["kv/?recurse", "catalog/nodes", "catalog/services", "health/state/any", "session/list", "query"];
         let more =
             ["acl/tokens", "acl/policies", "acl/roles", "cluster/join-token", "operator/autopilot/configuration"];
-        let read = |path: &&str| done(&ask(self.node(), &self.root, &format!("GET /v1/{path}"), ""));
+        let read = |path: &&str| expect_ok(&send_as(self.node(), &self.root, &format!("GET /v1/{path}"), ""));
         paths.iter().chain(&more).map(read).collect()
     }
 }
 
 /// Requests that reveal no secrets and change nothing.
-const OPEN: [&str; 13] = [
+const PUBLIC_PATHS: [&str; 13] = [
     "/",
     "/ui/{path}",
     "/.well-known/oauth-authorization-server/t/{tenant}",
@@ -141,9 +141,9 @@ struct Ids {
 }
 
 #[test]
-fn a_client_without_rights_learns_nothing_and_changes_nothing_on_any_route() {
-    let guarded = Guarded::of(Cluster::start(1));
-    let root = |line: &str, body: Value| guarded.rule(line, &body);
+fn a_client_without_permissions_learns_nothing_and_changes_nothing_on_any_route() {
+    let guarded = AclCluster::of(Cluster::start(1));
+    let root = |line: &str, body: Value| guarded.root_request(line, &body);
     root("PUT /v1/kv/hush/a", json!("value-hush"));
     root(
         "PUT /v1/catalog/register",
@@ -162,10 +162,10 @@ fn a_client_without_rights_learns_nothing_and_changes_nothing_on_any_route() {
     let ids = Ids { session, query, accessor };
 
     let powerless = guarded.token(&[]).secret_id;
-    let before = guarded.everything();
+    let before = guarded.protected_data();
     assert!(before[0].to_string().contains("hush/a") && before[5].to_string().contains("query-hush"));
     let open: Vec<&str> = ROUTES.iter().filter(|route| route.acl == Acl::Public).map(Route::template).collect();
-    let mut expected = OPEN.to_vec();
+    let mut expected = PUBLIC_PATHS.to_vec();
     expected.sort_unstable();
     let mut found = open.clone();
     found.sort_unstable();
@@ -173,34 +173,34 @@ fn a_client_without_rights_learns_nothing_and_changes_nothing_on_any_route() {
     for token in ["", &powerless] {
         for route in ROUTES.iter().filter(|route| route.acl != Acl::Public) {
             let (line, body) = sample(route, &ids);
-            let reply = ask(guarded.node(), token, &line, &body);
+            let reply = send_as(guarded.node(), token, &line, &body);
             let is_known =
                 reply.status == 403 || reply.status == 404 || (reply.status == 200 && route.method == Method::Get);
-            let is_answer = ["/v1/internal/acl/authorize", "/v1/txn"].contains(&route.template());
-            assert!(is_known || is_answer || reply.text().contains("Permission denied"), "{line}: {reply}");
+            let is_response = ["/v1/internal/acl/authorize", "/v1/txn"].contains(&route.template());
+            assert!(is_known || is_response || reply.text().contains("Permission denied"), "{line}: {reply}");
             let text = reply.text().replace("\"Segment\":\"hush/a\",\"Allow\":false", "");
             assert!(!text.contains(SECRET) || reply.status == 403 || reply.status == 404, "{line}: {reply}");
         }
     }
     let [hidden, shown] = [&powerless, &guarded.root].map(|token| {
-        let found = done(&ask(guarded.node(), token, "GET /v1/cluster/problems", ""));
+        let found = expect_ok(&send_as(guarded.node(), token, "GET /v1/cluster/problems", ""));
         found["cluster"].clone()
     });
     assert!(hidden["id"].is_null() && hidden["leader"].is_null(), "{hidden}");
     assert!(shown["id"].is_string() && shown["leader"].is_string(), "{shown}");
-    assert_eq!(guarded.everything(), before, "something was changed");
+    assert_eq!(guarded.protected_data(), before, "something was changed");
 }
 
 #[test]
 fn a_management_token_saves_the_state_without_a_leader_and_no_other_token_does() {
-    let guarded = Guarded::of(Cluster::start(3));
+    let guarded = AclCluster::of(Cluster::start(3));
     let reader = guarded.token(&["operator = \"read\""]).secret_id;
     let (first, others) = guarded.cluster.nodes.split_first().unwrap();
     others.iter().for_each(Node::kill9);
-    let archive = |token: &str| ask(first, token, "GET /v1/cluster/archive?stale", "");
+    let archive = |token: &str| send_as(first, token, "GET /v1/cluster/archive?stale", "");
     wait_until("the node knows that it has no leader, and saves its state", || {
         let reply = archive(&guarded.root);
-        so(reply.status == 200, reply.to_string())
+        ensure(reply.status == 200, reply.to_string())
     });
     assert_eq!(archive(&reader).status, 403);
     assert_eq!(archive("").status, 403);
@@ -208,9 +208,9 @@ fn a_management_token_saves_the_state_without_a_leader_and_no_other_token_does()
 
 #[test]
 fn an_unknown_token_is_refused_and_the_first_one_shown_counts() {
-    let guarded = Guarded::of(Cluster::start(1));
+    let guarded = AclCluster::of(Cluster::start(1));
     let (node, root) = (guarded.node(), guarded.root.as_str());
-    guarded.rule("PUT /v1/kv/a", &json!(1));
+    guarded.root_request("PUT /v1/kv/a", &json!(1));
     let get = |path: &str, more: &str| node.client().request_with("GET", path, more, b"").unwrap();
     for (path, more, expected) in [
         (format!("/v1/kv/a?token={root}"), String::new(), 200),
@@ -229,20 +229,24 @@ fn an_unknown_token_is_refused_and_the_first_one_shown_counts() {
     assert_eq!(denied.header("x-konsul-missing"), Some("key:read a"));
 
     // The node records what it refused, and no file contains a secret.
-    let refusals = done(&ask(node, root, "GET /v1/acl/refusals", ""));
+    let refusals = expect_ok(&send_as(node, root, "GET /v1/acl/refusals", ""));
     assert!(refusals.to_string().contains("key:read a"), "{refusals}");
     let made = guarded.token(&[]);
     node.terminate();
     let files = [&node.data_dir, &node.state_dir].into_iter().flat_map(|dir| crate::support::files::files(dir));
     for (path, bytes) in files.chain([("the log".into(), node.log_text().into_bytes())]) {
         for secret in [root, &made.secret_id] {
-            assert!(!crate::support::files::holds(&bytes, secret.as_bytes()), "{} has a secret", path.display());
+            assert!(
+                !crate::support::files::contains_bytes(&bytes, secret.as_bytes()),
+                "{} has a secret",
+                path.display()
+            );
         }
     }
 }
 
 #[test]
-fn a_deleted_token_is_refused_on_every_node_also_for_waiting_queries() {
+fn a_deleted_token_is_refused_on_every_node_also_for_blocking_queries() {
     let cluster = Cluster::start(3);
     // A node that has not heard yet that access control is enabled lets no client write.
     let late = &cluster.nodes[cluster.followers().into_iter().find(|follower| *follower != 0).unwrap()];
@@ -250,81 +254,81 @@ fn a_deleted_token_is_refused_on_every_node_also_for_waiting_queries() {
     late.pause();
     let mut client = Http::with_timeout(address, Duration::from_secs(60));
     let writing = std::thread::spawn(move || client.put("app/late", "", b"x").unwrap());
-    let guarded = Guarded::of(cluster);
+    let guarded = AclCluster::of(cluster);
     guarded.cluster.nodes.iter().filter(|node| node.name == name).for_each(Node::resume);
     let reply = writing.join().unwrap();
     assert_eq!((reply.status, reply.text().as_str()), (403, "Permission denied"));
-    assert_eq!(ask(guarded.node(), &guarded.root, "GET /v1/kv/app/late", "").status, 404);
+    assert_eq!(send_as(guarded.node(), &guarded.root, "GET /v1/kv/app/late", "").status, 404);
     let nodes = &guarded.cluster.nodes;
     for round in 0..5 {
         let token = guarded.token(&[r#"key_prefix "app/" { policy = "write" }"#]);
         let secret = token.secret_id.as_str();
         for node in nodes {
-            done(&ask(node, secret, "PUT /v1/kv/app/a", "x"));
+            expect_ok(&send_as(node, secret, "PUT /v1/kv/app/a", "x"));
         }
-        let seen = ask(&nodes[1], secret, "GET /v1/kv/app/a", "").header("x-consul-index").unwrap().to_owned();
+        let seen = send_as(&nodes[1], secret, "GET /v1/kv/app/a", "").header("x-consul-index").unwrap().to_owned();
         let (line, waiting) = (format!("/v1/kv/app/a?index={seen}&wait=60s"), secret.to_owned());
         let mut client = Http::with_timeout(nodes[1].http, Duration::from_secs(70));
         let waiting = std::thread::spawn(move || {
             client.request_with("GET", &line, &format!("X-Consul-Token: {waiting}\r\n"), b"").unwrap()
         });
-        wait_until("a query waits", || so(nodes[1].metric("konsul_blocking_queries", "")? >= 1.0, "none does"));
-        guarded.rule_on(&nodes[round % 3], &format!("DELETE /v1/acl/token/{}", token.accessor_id));
+        wait_until("a query waits", || ensure(nodes[1].metric("konsul_blocking_queries", "")? >= 1.0, "none does"));
+        guarded.root_request_on(&nodes[round % 3], &format!("DELETE /v1/acl/token/{}", token.accessor_id));
         for node in nodes {
             for line in ["PUT /v1/kv/app/a", "GET /v1/kv/app/a"] {
-                let reply = ask(node, secret, line, "late");
+                let reply = send_as(node, secret, line, "late");
                 assert_eq!((reply.status, reply.text().as_str()), (403, "ACL not found"), "{} {line}", node.name);
             }
         }
         let reply = waiting.join().unwrap();
         assert_eq!((reply.status, reply.text().as_str()), (403, "ACL not found"), "it waited");
     }
-    let value = ask(&nodes[0], &guarded.root, "GET /v1/kv/app/a?raw", "");
+    let value = send_as(&nodes[0], &guarded.root, "GET /v1/kv/app/a?raw", "");
     assert_eq!(value.text(), "x");
 }
 
 #[test]
-fn an_answer_is_refused_if_access_control_was_switched_on_before_its_data_was_read() {
+fn a_response_is_refused_if_access_control_was_switched_on_before_its_data_was_read() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let later = node.status().unwrap().node.applied_index + 100;
     let mut client = Http::with_timeout(node.http, Duration::from_secs(70));
     // The client is admitted now, and the handler reads the state when it has this index.
     let asking = std::thread::spawn(move || client.get(&format!("/v1/cluster/digest?index={later}&wait=60s")).unwrap());
-    let guarded = Guarded::of(cluster);
+    let guarded = AclCluster::of(cluster);
     for n in 0..100 {
-        guarded.rule("PUT /v1/kv/app/a", &json!(n));
+        guarded.root_request("PUT /v1/kv/app/a", &json!(n));
     }
     let reply = asking.join().unwrap();
     assert!(reply.status == 403 && reply.text().contains("Permission denied"), "{reply}");
 }
 
 #[test]
-fn a_query_sleeps_on_while_other_clients_lose_rights() {
-    let guarded = Guarded::of(Cluster::start(1));
+fn a_blocking_query_keeps_waiting_while_other_clients_lose_permissions() {
+    let guarded = AclCluster::of(Cluster::start(1));
     let node = guarded.node();
-    guarded.rule("PUT /v1/kv/app/a", &json!(1));
+    guarded.root_request("PUT /v1/kv/app/a", &json!(1));
     let token = guarded.token(&[r#"key_prefix "app/" { policy = "read" }"#]).secret_id;
-    let seen = ask(node, &token, "GET /v1/kv/app/a", "").header("x-consul-index").unwrap().to_owned();
+    let seen = send_as(node, &token, "GET /v1/kv/app/a", "").header("x-consul-index").unwrap().to_owned();
     let mut client = Http::with_timeout(node.http, Duration::from_secs(70));
     let waiting = std::thread::spawn(move || {
         let path = format!("/v1/kv/app/a?raw&index={seen}&wait=60s");
         client.request_with("GET", &path, &format!("X-Consul-Token: {token}\r\n"), b"").unwrap().text()
     });
-    wait_until("a query waits", || so(node.metric("konsul_blocking_queries", "")? >= 1.0, "none does"));
+    wait_until("a query waits", || ensure(node.metric("konsul_blocking_queries", "")? >= 1.0, "none does"));
     let woken = || node.metric("konsul_watch_wakeups_total", "").unwrap();
     let before = woken();
     for _ in 0..5 {
         let accessor = guarded.token(&[]).accessor_id;
-        guarded.rule_on(node, &format!("DELETE /v1/acl/token/{accessor}"));
+        guarded.root_request_on(node, &format!("DELETE /v1/acl/token/{accessor}"));
     }
-    guarded.rule("PUT /v1/kv/app/a", &json!(2));
+    guarded.root_request("PUT /v1/kv/app/a", &json!(2));
     assert_eq!((waiting.join().unwrap().as_str(), woken() - before), ("2", 1.0));
 }
 
 #[test]
 fn a_node_that_was_cut_off_accepts_no_token_that_was_deleted_meanwhile() {
-    if let Some(why) = net::missing() {
+    if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
     let cluster = Cluster::prepare(Options { nodes: 3, net: true, ..Options::default() });
@@ -339,15 +343,15 @@ fn a_node_that_was_cut_off_accepts_no_token_that_was_deleted_meanwhile() {
     let enabled = command.args(["--server", &socket, "acl", "enable"]).output().unwrap();
     assert!(enabled.status.success(), "{}", String::from_utf8_lossy(&enabled.stderr));
     let root = String::from_utf8(enabled.stdout).unwrap().trim().to_owned();
-    let guarded = Guarded { cluster, root };
-    guarded.show_the_cluster();
+    let guarded = AclCluster { cluster, root };
+    guarded.allow_status_reads();
     let (cluster, nodes) = (&guarded.cluster, &guarded.cluster.nodes);
     let token = guarded.token(&[r#"key_prefix "app/" { policy = "write" }"#]);
     let follower = cluster.followers()[0];
     let other = cluster.followers()[1];
-    done(&ask(&nodes[follower], &token.secret_id, "PUT /v1/kv/app/a", "x"));
+    expect_ok(&send_as(&nodes[follower], &token.secret_id, "PUT /v1/kv/app/a", "x"));
     cluster.net().isolate(&[follower + 1]);
-    guarded.rule_on(&nodes[other], &format!("DELETE /v1/acl/token/{}", token.accessor_id));
+    guarded.root_request_on(&nodes[other], &format!("DELETE /v1/acl/token/{}", token.accessor_id));
     let mut client = Http::with_timeout(nodes[follower].http, Duration::from_secs(60));
     let header = format!("X-Consul-Token: {}\r\n", token.secret_id);
     let writing = std::thread::spawn(move || client.request_with("PUT", "/v1/kv/app/a", &header, b"late").unwrap());
@@ -357,29 +361,30 @@ fn a_node_that_was_cut_off_accepts_no_token_that_was_deleted_meanwhile() {
     let reply = writing.join().unwrap();
     assert_ne!(reply.status, 200, "{reply}");
     cluster.wait_healthy();
-    assert_eq!(ask(&nodes[follower], &guarded.root, "GET /v1/kv/app/a?raw", "").text(), "x");
+    assert_eq!(send_as(&nodes[follower], &guarded.root, "GET /v1/kv/app/a?raw", "").text(), "x");
     cluster.assert_digests_equal();
 }
 
 /// A new cluster replaces a lost one, by restoring an archive.
 #[test]
-fn the_rules_of_a_lost_cluster_hold_in_the_next_one() {
+fn the_acls_of_a_lost_cluster_apply_after_a_restore() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let file = cluster.dir.join("a.kbs");
-    let ctl = |line: &str| konsulctl::done(node, line);
+    let ctl = |line: &str| konsulctl::run_ok(node, line);
     let restore = || ctl(&format!("snapshot restore {} --allow-cluster-change --yes", file.display()));
     let root = ctl("acl enable");
-    let shown = || done(&ask(node, "", "GET /v1/catalog/nodes", "")).as_array().unwrap().len();
+    let shown = || expect_ok(&send_as(node, "", "GET /v1/catalog/nodes", "")).as_array().unwrap().len();
     assert_eq!(shown(), 1);
     ctl("acl enable --anonymous none");
     assert_eq!(shown(), 0, "the permissions of clients without a token are set each time");
     let fence = || {
-        let session = done(&ask(node, &root, "PUT /v1/session/create", r#"{"NodeChecks":[],"LockDelay":"0s"}"#));
+        let session =
+            expect_ok(&send_as(node, &root, "PUT /v1/session/create", r#"{"NodeChecks":[],"LockDelay":"0s"}"#));
         let session = session["ID"].as_str().unwrap();
-        done(&ask(node, &root, &format!("PUT /v1/kv/payroll?acquire={session}"), "salaries"));
-        let locked = done(&ask(node, &root, "GET /v1/kv/payroll", ""));
-        done(&ask(node, &root, &format!("PUT /v1/session/destroy/{session}"), ""));
+        expect_ok(&send_as(node, &root, &format!("PUT /v1/kv/payroll?acquire={session}"), "salaries"));
+        let locked = expect_ok(&send_as(node, &root, "GET /v1/kv/payroll", ""));
+        expect_ok(&send_as(node, &root, &format!("PUT /v1/session/destroy/{session}"), ""));
         locked[0]["LockIndex"].as_u64().unwrap()
     };
     assert_eq!((fence(), fence()), (1, 2));
@@ -396,26 +401,26 @@ fn the_rules_of_a_lost_cluster_hold_in_the_next_one() {
     let restored = restore();
     let says = ["Access control was restored from the archive: on", "deleted after", "konsulctl acl token list"];
     assert!(says.iter().all(|part| restored.contains(part)), "{restored}");
-    assert_eq!(ask(node, "", "GET /v1/kv/payroll", "").status, 403);
-    assert_eq!(ask(node, "", "PUT /v1/acl/bootstrap", "").status, 403);
+    assert_eq!(send_as(node, "", "GET /v1/kv/payroll", "").status, 403);
+    assert_eq!(send_as(node, "", "PUT /v1/acl/bootstrap", "").status, 403);
     assert!(fence() > 1_000_000, "the lost cluster may have given higher fencing tokens than the archive has");
     // Now this cluster has its own access control.
     assert!(!restore().contains("ccess control"));
-    let deleted = ask(node, &root, "GET /v1/acl/token/self", "").json::<Token>().accessor_id;
+    let deleted = send_as(node, &root, "GET /v1/acl/token/self", "").json::<Token>().accessor_id;
     ctl("acl token create --management");
     ctl(&format!("acl token delete {deleted}"));
     assert!(restore().contains("not valid here: 1"));
 }
 
-impl Guarded {
+impl AclCluster {
     /// Allows every client to read the cluster's status, because the tests read it without a token.
-    fn show_the_cluster(&self) {
-        self.rule("PUT /v1/acl/policy", &json!({ "Name": "look", "Rules": "operator = \"read\"" }));
+    fn allow_status_reads(&self) {
+        self.root_request("PUT /v1/acl/policy", &json!({ "Name": "look", "Rules": "operator = \"read\"" }));
         let anybody = "PUT /v1/acl/token/00000000-0000-0000-0000-000000000002";
-        self.rule(anybody, &json!({ "Policies": [{ "Name": "look" }] }));
+        self.root_request(anybody, &json!({ "Policies": [{ "Name": "look" }] }));
     }
 
-    fn rule_on(&self, node: &Node, line: &str) {
-        done(&ask(node, &self.root, line, ""));
+    fn root_request_on(&self, node: &Node, line: &str) {
+        expect_ok(&send_as(node, &self.root, line, ""));
     }
 }

@@ -21,11 +21,16 @@ fn after_a_crash_the_state_is_trusted_if_its_directory_was_kept_open() {
     let address = own_address();
     let start = |kept: Option<OwnedFd>| {
         let sockets = kept.map(|fd| ("state", fd)).into_iter().collect();
-        manager.start(Service { args: manager.alone(address), sockets, own_mounts: true, ..Service::default() })
+        manager.start(Service {
+            args: manager.single_node_args(address),
+            sockets,
+            own_mounts: true,
+            ..Service::default()
+        })
     };
     let ready = || manager.messages_until(|message| message == "READY=1");
     let mut daemon = start(None);
-    let kept = manager.kept("state");
+    let kept = manager.stored_fd("state");
     ready();
     assert!(Http::new(address).put("a", "", b"1").unwrap().is_true());
     daemon.kill();
@@ -41,7 +46,7 @@ fn after_a_crash_the_state_is_trusted_if_its_directory_was_kept_open() {
     // Neither a missing descriptor nor that of another directory is a proof.
     for (turn, kept) in [None, Some(File::open(manager.dir.path()).unwrap().into())].into_iter().enumerate() {
         let mut daemon = start(kept);
-        drop(manager.kept("state"));
+        drop(manager.stored_fd("state"));
         ready();
         assert_eq!(rebuilds(&daemon), turn + 1, "{}", daemon.log_text());
         assert_eq!(Http::new(address).get("/v1/kv/a?raw").unwrap().body, b"1");

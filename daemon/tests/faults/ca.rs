@@ -1,8 +1,8 @@
 //! A CA that issues certificates for half a minute, tested for two and a half minutes under load. Runs in parallel with the other tests.
 
-use crate::support::cluster::Entry;
+use crate::support::cluster::Formation;
 use crate::support::konsulctl;
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Http, Node, Options, wait_until};
 use konsul_api::acl::Token;
 use konsul_api::ca::{CaStage, CaStatus};
@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-const LIFE: &str = "30s";
+const CERT_LIFETIME: &str = "30s";
 /// The duration of the test, which is part of its claim: five lifetimes of a certificate.
-const FIVE_LIVES: Duration = Duration::from_secs(150);
+const TEST_DURATION: Duration = Duration::from_secs(150);
 /// Pause between two requests of a client. It leaves processor time to the other tests.
-const PAUSE: Duration = Duration::from_secs(1);
+const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks of the certificates: short enough to see each one.
-const LOOK: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Writes a key on one node and reads it back in every mode, without retries. Returns all failures.
 fn client(node: SocketAddr, number: usize, stop: &AtomicBool, done: &AtomicU64) -> Vec<String> {
@@ -36,14 +36,14 @@ fn client(node: SocketAddr, number: usize, stop: &AtomicBool, done: &AtomicU64) 
         let put = http.put(&key, "", value.as_bytes());
         check(
             "put",
-            put.map_err(|e| e.to_string()).and_then(|reply| so(reply.is_true(), reply.to_string()).map(|()| true)),
+            put.map_err(|e| e.to_string()).and_then(|reply| ensure(reply.is_true(), reply.to_string()).map(|()| true)),
         );
         for mode in ["", "&consistent"] {
             let read = http.get(&format!("/v1/kv/{key}?raw{mode}")).map_err(|e| e.to_string());
-            let read = read.and_then(|reply| so(reply.status == 200, reply.to_string()).map(|()| reply.body));
+            let read = read.and_then(|reply| ensure(reply.status == 200, reply.to_string()).map(|()| reply.body));
             check("get", read.map(|body| body == value.as_bytes()));
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(REQUEST_INTERVAL);
     }
     failures
 }
@@ -55,8 +55,8 @@ struct SealedToken {
 }
 
 impl SealedToken {
-    fn make(node: &Node) -> SealedToken {
-        let root = konsulctl::done(node, "acl enable --watch");
+    fn create(node: &Node) -> SealedToken {
+        let root = konsulctl::run_ok(node, "acl enable --watch");
         let header = format!("X-Consul-Token: {root}\r\n");
         let token = node.client().request_with("PUT", "/v1/acl/token", &header, b"{}").unwrap().json();
         SealedToken { root, token }
@@ -69,35 +69,35 @@ impl SealedToken {
     }
 }
 
-fn authorities(node: &Node) -> CaStatus {
-    serde_json::from_str(&konsulctl::done(node, "ca status --json")).unwrap()
+fn ca_status(node: &Node) -> CaStatus {
+    serde_json::from_str(&konsulctl::run_ok(node, "ca status --json")).unwrap()
 }
 
 /// Checks that each node has a valid certificate of this CA, and reports it in its status and metrics.
-fn assert_certified(nodes: &[Node], authority: u64) {
+fn assert_certified(nodes: &[Node], ca: u64) {
     for node in nodes {
         let own = node.status().unwrap().node.certificate.expect("a certificate");
-        assert_eq!(own.authority, Some(authority), "{}", node.name);
+        assert_eq!(own.authority, Some(ca), "{}", node.name);
         assert!((1..=30).contains(&own.expires_in_s), "{}: {own:?}", node.name);
         assert!(node.metric("konsul_tls_cert_not_after_timestamp_seconds", "cert=\"node\"").unwrap() > 0.0);
     }
 }
 
 #[test]
-fn renewed_certificates_and_a_new_authority_fail_no_request_in_five_lifetimes() {
+fn renewed_certificates_and_a_new_ca_fail_no_request_in_five_lifetimes() {
     let cluster = Cluster::prepare(Options {
         nodes: 3,
-        entry: Entry::Own(format!("form = \"init\"\ncertificate_life = \"{LIFE}\"")),
+        formation: Formation::Custom(format!("form = \"init\"\ncertificate_life = \"{CERT_LIFETIME}\"")),
         ..Options::default()
     });
     cluster.nodes.iter().for_each(|node| {
         node.start();
-        node.wait_waiting();
+        node.wait_joinable();
     });
-    konsulctl::enter(&cluster.nodes);
+    konsulctl::form_and_join(&cluster.nodes);
     cluster.wait_healthy();
     assert_certified(&cluster.nodes, 1);
-    let sealed = SealedToken::make(&cluster.nodes[0]);
+    let sealed = SealedToken::create(&cluster.nodes[0]);
     let began = Instant::now();
     let (stop, done): (Arc<AtomicBool>, Arc<AtomicU64>) = Default::default();
     let clients = (0..6).map(|number| {
@@ -107,15 +107,15 @@ fn renewed_certificates_and_a_new_authority_fail_no_request_in_five_lifetimes() 
     let clients: Vec<_> = clients.collect();
     let mut rotated = None;
     // The test makes a claim about this period, so it runs for all of it.
-    while began.elapsed() < FIVE_LIVES {
-        std::thread::sleep(LOOK);
+    while began.elapsed() < TEST_DURATION {
+        std::thread::sleep(POLL_INTERVAL);
         assert_certified(&cluster.nodes, if rotated.is_some() { 2 } else { 1 });
-        if rotated.is_none() && began.elapsed() > FIVE_LIVES / 2 {
-            konsulctl::done(&cluster.nodes[1], "ca rotate");
+        if rotated.is_none() && began.elapsed() > TEST_DURATION / 2 {
+            konsulctl::run_ok(&cluster.nodes[1], "ca rotate");
             wait_until("the new CA is the only one", || {
-                let ca = authorities(&cluster.nodes[2]);
+                let ca = ca_status(&cluster.nodes[2]);
                 let only = |ca: &CaStatus| ca.authorities.len() == 1 && ca.authorities[0].stage == CaStage::Active;
-                so(!ca.rotating && only(&ca) && ca.authorities[0].number == 2, format!("{ca:?}"))
+                ensure(!ca.rotating && only(&ca) && ca.authorities[0].number == 2, format!("{ca:?}"))
             });
             rotated = Some(began.elapsed());
         }

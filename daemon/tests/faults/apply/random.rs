@@ -1,7 +1,7 @@
 //! For random directories and states, `apply` changes exactly what its plan shows.
 
-use super::{ended, write};
-use crate::support::{Cluster, Node, ask, konsulctl};
+use super::{run_expecting, write};
+use crate::support::{Cluster, Node, konsulctl, send_as};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::kv::KvEntry;
 use konsul_api::text::escape_name;
@@ -38,7 +38,7 @@ fn cases() -> impl Strategy<Value = Case> {
 }
 
 fn entries(node: &Node) -> BTreeMap<String, KvEntry> {
-    let reply = ask(node, "", "GET /v1/kv/?recurse", "");
+    let reply = send_as(node, "", "GET /v1/kv/?recurse", "");
     let all: Vec<KvEntry> = if reply.status == 404 { Vec::new() } else { serde_json::from_str(&reply.text()).unwrap() };
     all.into_iter().map(|entry| (entry.key.clone(), entry)).collect()
 }
@@ -81,7 +81,7 @@ fn check(node: &Node, case: &Case) {
     let set = |(key, value): (&&str, &Vec<u8>)| json!({ "op": "set", "key": key, "value": STANDARD.encode(value) });
     let ops: Vec<Value> =
         [json!({ "op": "delete-tree", "prefix": "" })].into_iter().chain(case.state.iter().map(set)).collect();
-    assert_eq!(ask(node, "", "PUT /v1/batch", &json!({ "ops": ops }).to_string()).status, 200);
+    assert_eq!(send_as(node, "", "PUT /v1/batch", &json!({ "ops": ops }).to_string()).status, 200);
     let dir = tempfile::tempdir().unwrap();
     case.files.iter().for_each(|(name, content)| write(dir.path(), &format!("kv/{name}"), content));
     if case.has_manifest {
@@ -89,7 +89,7 @@ fn check(node: &Node, case: &Case) {
     }
     let before = entries(node);
     let apply = format!("apply {} --yes --json{}", dir.path().display(), if case.prunes { " --prune=all" } else { "" });
-    let plan = konsulctl::done(node, &apply);
+    let plan = konsulctl::run_ok(node, &apply);
     let mut after = entries(node);
     let mut untouched = before.clone();
     let mut has_left_out = false;
@@ -117,7 +117,7 @@ fn check(node: &Node, case: &Case) {
     }
     assert_eq!(after, untouched, "changed, but not shown in: {plan}");
     if case.prunes {
-        ended(node, &format!("diff {}", dir.path().display()), i32::from(has_left_out));
+        run_expecting(node, &format!("diff {}", dir.path().display()), i32::from(has_left_out));
     }
 }
 

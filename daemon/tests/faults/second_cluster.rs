@@ -1,12 +1,12 @@
 //! A second cluster beside the first one. Forming it is refused while the first one can be reached.
 
-use crate::support::wait::so;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Reply, wait_until};
 
 /// Kills the node at the end of the test.
-struct Ended<'n>(&'n Node);
+struct KillOnDrop<'n>(&'n Node);
 
-impl Drop for Ended<'_> {
+impl Drop for KillOnDrop<'_> {
     fn drop(&mut self) {
         self.0.kill9();
     }
@@ -23,10 +23,10 @@ fn no_second_cluster_is_formed_while_discovery_finds_the_first() {
     let cluster = Cluster::start(3);
     let seeds: Vec<String> = cluster.nodes.iter().map(|node| format!("\"{}:8300\"", node.http.ip())).collect();
     let seeds = format!("seeds = [{}]", seeds.join(", "));
-    let node = cluster.stranger(4, &format!("[cluster]\nform = \"init\"\n[discovery]\n{seeds}\n"));
+    let node = cluster.extra_node(4, &format!("[cluster]\nform = \"init\"\n[discovery]\n{seeds}\n"));
     node.start();
-    let _ended = Ended(&node);
-    node.wait_waiting();
+    let _ended = KillOnDrop(&node);
+    node.wait_joinable();
     let refused = init(&node);
     assert_eq!(refused.status, 409, "{refused}");
     let text = refused.text();
@@ -45,6 +45,6 @@ fn no_second_cluster_is_formed_while_discovery_finds_the_first() {
     assert_eq!(formed.status, 200, "{formed}");
     wait_until("the new cluster serves", || {
         let status = node.status()?;
-        so(status.has_quorum && status.members.len() == 1, format!("{status:?}"))
+        ensure(status.has_quorum && status.members.len() == 1, format!("{status:?}"))
     });
 }
