@@ -47,7 +47,7 @@ pub(crate) fn command() -> clap::Command {
     let whole = Args::command();
     let template = format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}{}\n{{options}}{{after-help}}",
-        groups(&whole),
+        grouped_help(&whole),
         heading(&whole, "Options")
     );
     whole.help_template(template)
@@ -56,8 +56,8 @@ pub(crate) fn command() -> clap::Command {
 /// Parses the command line.
 pub(crate) fn parse() -> Result<Args, clap::Error> {
     let mut whole = command();
-    let said = whole.try_get_matches_from_mut(std::env::args_os())?;
-    Args::from_arg_matches(&said).map_err(|error| error.format(&mut whole))
+    let text = whole.try_get_matches_from_mut(std::env::args_os())?;
+    Args::from_arg_matches(&text).map_err(|error| error.format(&mut whole))
 }
 
 fn heading(whole: &clap::Command, text: &str) -> String {
@@ -65,7 +65,7 @@ fn heading(whole: &clap::Command, text: &str) -> String {
     format!("{style}{text}:{style:#}")
 }
 
-fn groups(whole: &clap::Command) -> String {
+fn grouped_help(whole: &clap::Command) -> String {
     let literal = whole.get_styles().get_literal();
     let mut text = String::new();
     for (group, names) in GROUPS {
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_consistent_in_itself() {
+    fn the_clap_definition_is_valid() {
         Args::command().debug_assert();
     }
 

@@ -52,7 +52,7 @@ mod tests {
     use super::Checksum;
 
     #[test]
-    fn a_sum_is_that_of_the_whole_file() {
+    fn the_checksum_covers_the_whole_file() {
         let file = tempfile::NamedTempFile::new().expect("file");
         std::fs::write(file.path(), "abc").expect("write");
         let sum = Checksum::of_file(file.path()).expect("read");

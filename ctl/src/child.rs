@@ -7,9 +7,9 @@ use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
 
 /// The way in which a command ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub(crate) enum ChildOutcome {
     /// It exited with this code. For a signal, the code is 128 and the signal's number.
-    With(u8),
+    Exited(u8),
     /// This program stopped it.
     Stopped,
 }
@@ -17,18 +17,18 @@ pub(crate) enum Ended {
 /// A running program. It is killed when this value is dropped.
 pub(crate) struct Child {
     process: process::Child,
-    has_ended: Signals,
+    sigchld: Signals,
 }
 
 impl Child {
     pub(crate) fn start(command: &mut Command) -> anyhow::Result<Self> {
         // The handler is installed before the program starts, because the program may end at once.
-        let has_ended = signal(SignalKind::child()).context("wait for signals")?;
+        let sigchld = signal(SignalKind::child()).context("wait for signals")?;
         let process = command.spawn().with_context(|| format!("run {}", command.get_program().to_string_lossy()))?;
-        Ok(Self { process, has_ended })
+        Ok(Self { process, sigchld })
     }
 
-    /// Returns the id of the process. It cannot be reused before `ended` has returned, because only that function collects the exit status.
+    /// Returns the id of the process. It cannot be reused before `wait` has returned, because only that function collects the exit status.
     pub(crate) fn pid(&self) -> Pid {
         Pid::from_child(&self.process)
     }
@@ -38,12 +38,12 @@ impl Child {
     }
 
     /// Waits until the program has ended.
-    pub(crate) async fn ended(&mut self) -> anyhow::Result<ExitStatus> {
+    pub(crate) async fn wait(&mut self) -> anyhow::Result<ExitStatus> {
         loop {
             if let Some(status) = self.process.try_wait().context("wait for the command")? {
                 return Ok(status);
             }
-            self.has_ended.recv().await;
+            self.sigchld.recv().await;
         }
     }
 }

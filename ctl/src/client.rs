@@ -41,10 +41,10 @@ use std::{
 use tokio::{io::AsyncReadExt as _, time};
 
 /// Timeout of one connection attempt. A server that is up accepts at once.
-const CONNECT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pauses between two attempts.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Bytes of a file that are read at a time.
 const FILE_CHUNK: usize = 64 * 1024;
 
@@ -71,12 +71,12 @@ pub(crate) struct ApiRequest {
     path: Path,
     payload: Payload,
     /// Time added to the client's timeout: blocking queries and restores take longer.
-    extra: Duration,
+    extra_timeout: Duration,
 }
 
 impl ApiRequest {
     fn new(method: Method, path: impl Into<Path>) -> Self {
-        Self { method, path: path.into(), payload: Payload::Bytes(Bytes::new()), extra: Duration::ZERO }
+        Self { method, path: path.into(), payload: Payload::Bytes(Bytes::new()), extra_timeout: Duration::ZERO }
     }
 
     pub(crate) fn get(path: impl Into<Path>) -> Self {
@@ -111,18 +111,18 @@ impl ApiRequest {
     }
 
     /// Makes the query wait until the index has passed `after`, for up to `wait`; 0: it does not wait.
-    pub(crate) fn until_passed(self, after: u64, wait: Duration) -> Self {
+    pub(crate) fn blocking(self, after: u64, wait: Duration) -> Self {
         if after == 0 {
             return self;
         }
-        let path = self.path.with("index", &after).with("wait", &duration::query(wait));
+        let path = self.path.with("index", &after).with("wait", &duration::to_query(wait));
         // A server extends the wait by up to a sixteenth, so that not all watchers return at the same time.
-        Self { path, extra: wait + wait / 16, ..self }
+        Self { path, extra_timeout: wait + wait / 16, ..self }
     }
 
-    /// Extends the timeout by `extra`.
-    pub(crate) fn patient(self, extra: Duration) -> Self {
-        Self { extra, ..self }
+    /// Extends the timeout by `extra_timeout`.
+    pub(crate) fn extend_timeout(self, extra_timeout: Duration) -> Self {
+        Self { extra_timeout, ..self }
     }
 
     fn call(&self, server: &Server) -> Call {
@@ -139,14 +139,14 @@ struct Connection {
 
 /// A request that has not been answered yet.
 #[derive(Debug, Clone)]
-pub(crate) struct Pending {
+pub(crate) struct PendingRequest {
     pub(crate) since: Instant,
     /// The method and the path, for messages.
-    pub(crate) what: String,
+    pub(crate) description: String,
     /// Whether this is a blocking query, which is expected to wait for a change.
     pub(crate) is_blocking: bool,
     /// The timeout of the whole request.
-    pub(crate) patience: Duration,
+    pub(crate) timeout: Duration,
 }
 
 /// Sends requests to one of several servers.
@@ -162,14 +162,14 @@ pub(crate) struct Client {
     /// Idle connections: at most as many as there were requests at the same time.
     idle: Mutex<Vec<Connection>>,
     /// Position of the server that was reached last.
-    reached: AtomicUsize,
+    last_server: AtomicUsize,
     /// Whether a server is a Consul agent, by its position in the list. Contains only servers that were checked.
-    consuls: Mutex<HashMap<usize, bool>>,
-    pending: Mutex<Option<Pending>>,
+    is_consul_cache: Mutex<HashMap<usize, bool>>,
+    pending: Mutex<Option<PendingRequest>>,
     /// Whether the last response that reported the state of the leader reported none.
     is_leaderless: AtomicBool,
     /// Whether a response omitted entries that the client's token may not read.
-    was_shortened: AtomicBool,
+    was_acl_filtered: AtomicBool,
 }
 
 impl Client {
@@ -184,21 +184,21 @@ impl Client {
             guard: None,
             is_stale: false,
             idle: Mutex::default(),
-            reached: AtomicUsize::new(0),
-            consuls: Mutex::default(),
+            last_server: AtomicUsize::new(0),
+            is_consul_cache: Mutex::default(),
             pending: Mutex::default(),
             is_leaderless: AtomicBool::new(false),
-            was_shortened: AtomicBool::new(false),
+            was_acl_filtered: AtomicBool::new(false),
         }
     }
 
     /// Sets where the servers are configured. The client writes to a Consul agent only if the command line names it.
-    pub(crate) fn named_by(self, source: Source) -> Self {
+    pub(crate) fn with_source(self, source: Source) -> Self {
         Self { source, ..self }
     }
 
     /// Sends this token, if there is one, in place of the configured one.
-    pub(crate) fn by(self, token: Option<HeaderValue>) -> Self {
+    pub(crate) fn with_token(self, token: Option<HeaderValue>) -> Self {
         Self { token, ..self }
     }
 
@@ -213,76 +213,76 @@ impl Client {
     }
 
     /// Returns a client for these servers, some or all of the current ones.
-    pub(crate) fn with(&self, servers: Vec<Server>, timeout: Duration) -> Self {
+    pub(crate) fn with_servers(&self, servers: Vec<Server>, timeout: Duration) -> Self {
         Self { guard: self.guard.clone(), source: self.source, ..Self::new(servers, timeout.min(self.timeout)) }
     }
 
     /// Returns a new client for the same servers. If none was configured, the default server is determined again.
-    pub(crate) fn again(&self) -> Self {
+    pub(crate) fn recreate(&self) -> Self {
         let servers = if self.source == Source::Default { vec![Server::of_this_host()] } else { self.servers.clone() };
-        self.with(servers, self.timeout)
+        self.with_servers(servers, self.timeout)
     }
 
     /// Begins with another server for the next request, because the last one did not answer.
     pub(crate) fn skip_server(&self) {
-        self.reached.fetch_add(1, Ordering::Relaxed);
+        self.last_server.fetch_add(1, Ordering::Relaxed);
         lock(&self.idle).clear();
     }
 
     /// Returns the request that waits for its response: the latest one, if there are several.
-    pub(crate) fn pending(&self) -> Option<Pending> {
+    pub(crate) fn pending(&self) -> Option<PendingRequest> {
         lock(&self.pending).clone()
     }
 
     /// Returns whether the last response that reported the state of the leader reported none.
-    pub(crate) fn heard_of_no_leader(&self) -> bool {
+    pub(crate) fn saw_no_leader(&self) -> bool {
         self.is_leaderless.load(Ordering::Relaxed)
     }
 
     /// Returns whether a response omitted entries that the client's token may not read.
-    pub(crate) fn was_shortened(&self) -> bool {
-        self.was_shortened.load(Ordering::Relaxed)
+    pub(crate) fn was_acl_filtered(&self) -> bool {
+        self.was_acl_filtered.load(Ordering::Relaxed)
     }
 
     /// Returns an error that names the Consul agent which answered in place of Konsul, unless the command line names that agent.
-    pub(crate) fn consul(&self) -> Option<ClientError> {
+    pub(crate) fn consul_error(&self) -> Option<ClientError> {
         if self.source == Source::Flag {
             return None;
         }
-        let consuls = lock(&self.consuls);
+        let consuls = lock(&self.is_consul_cache);
         let (at, _) = consuls.iter().find(|(_, is_consul)| **is_consul)?;
-        Some(ClientError::Consul { server: self.servers[*at].clone(), source_of: self.source, is_refused: false })
+        Some(ClientError::Consul { server: self.servers[*at].clone(), address_source: self.source, is_refused: false })
     }
 
     /// Returns an error if a server is a Consul agent that the command line does not name. For commands that write over their own
     /// connections.
     pub(crate) async fn refuse_consul(&self) -> Result<(), ClientError> {
         for at in 0..self.servers.len() {
-            self.check(at, &Method::PUT).await?;
+            self.check_not_consul(at, &Method::PUT).await?;
         }
         Ok(())
     }
 
-    async fn check(&self, at: usize, method: &Method) -> Result<(), ClientError> {
+    async fn check_not_consul(&self, at: usize, method: &Method) -> Result<(), ClientError> {
         let is_meant = self.source == Source::Flag || matches!(self.servers[at], Server::Unix(_));
         if is_meant || !self.is_consul(at).await || method == Method::GET {
             return Ok(());
         }
-        Err(ClientError::Consul { server: self.servers[at].clone(), source_of: self.source, is_refused: true })
+        Err(ClientError::Consul { server: self.servers[at].clone(), address_source: self.source, is_refused: true })
     }
 
     /// Returns whether the server that was reached last is a Consul agent.
     pub(crate) async fn reaches_consul(&self) -> bool {
-        self.is_consul(self.reached.load(Ordering::Relaxed) % self.servers.len()).await
+        self.is_consul(self.last_server.load(Ordering::Relaxed) % self.servers.len()).await
     }
 
     /// Returns whether this server is a Consul agent. It is checked once per run, because both answer reads and writes of keys alike.
     async fn is_consul(&self, at: usize) -> bool {
-        if let Some(known) = lock(&self.consuls).get(&at) {
+        if let Some(known) = lock(&self.is_consul_cache).get(&at) {
             return *known;
         }
-        let found = is_consul(&self.servers[at], CONNECT.min(self.timeout)).await;
-        lock(&self.consuls).insert(at, found);
+        let found = is_consul(&self.servers[at], CONNECT_TIMEOUT.min(self.timeout)).await;
+        lock(&self.is_consul_cache).insert(at, found);
         found
     }
 
@@ -295,44 +295,52 @@ impl Client {
     }
 
     /// Sends a request and returns the response, whatever its status.
-    pub(crate) async fn send(&self, request: &ApiRequest) -> Result<Answer<'_>, ClientError> {
-        *lock(&self.pending) = Some(Pending {
+    pub(crate) async fn send(&self, request: &ApiRequest) -> Result<ApiResponse<'_>, ClientError> {
+        *lock(&self.pending) = Some(PendingRequest {
             since: Instant::now(),
-            what: format!("{} {}", request.method, request.path.without_query()),
+            description: format!("{} {}", request.method, request.path.without_query()),
             is_blocking: request.path.has("index"),
-            patience: self.timeout + request.extra,
+            timeout: self.timeout + request.extra_timeout,
         });
-        let answer = self.send_somewhere(request).await;
+        let response = self.send_to_any(request).await;
         *lock(&self.pending) = None;
-        answer
+        response
     }
 
-    async fn send_somewhere(&self, request: &ApiRequest) -> Result<Answer<'_>, ClientError> {
+    async fn send_to_any(&self, request: &ApiRequest) -> Result<ApiResponse<'_>, ClientError> {
         while let Some(idle) = self.take_idle() {
             if idle.sender.is_closed() || !idle.sender.is_ready() {
                 continue;
             }
-            self.check(idle.server, &request.method).await?;
-            if let Some(answer) = self.send_over(idle, request).await? {
-                return Ok(answer);
+            self.check_not_consul(idle.server, &request.method).await?;
+            if let Some(response) = self.send_over(idle, request).await? {
+                return Ok(response);
             }
         }
         let connection = self.connect().await?;
-        self.check(connection.server, &request.method).await?;
+        self.check_not_consul(connection.server, &request.method).await?;
         let call = request.call(&self.servers[connection.server]);
-        let closed = || ClientError::Broken { call, reason: "closed before the request".to_owned() };
+        let closed = || ClientError::ConnectionLost { call, reason: "closed before the request".to_owned() };
         self.send_over(connection, request).await?.ok_or_else(closed)
     }
 
     /// Returns the response if its status is 2xx, otherwise an error with the server's message.
-    pub(crate) async fn ask(&self, request: &ApiRequest) -> Result<Answer<'_>, ClientError> {
-        self.ask_or(request, StatusCode::OK).await
+    pub(crate) async fn send_ok(&self, request: &ApiRequest) -> Result<ApiResponse<'_>, ClientError> {
+        self.send_accepting(request, StatusCode::OK).await
     }
 
     /// Returns the response if its status is 2xx or `valid`, otherwise an error with the server's message.
-    pub(crate) async fn ask_or(&self, request: &ApiRequest, valid: StatusCode) -> Result<Answer<'_>, ClientError> {
-        let answer = self.send(request).await?;
-        if answer.status.is_success() || answer.status == valid { Ok(answer) } else { Err(answer.into_error().await) }
+    pub(crate) async fn send_accepting(
+        &self,
+        request: &ApiRequest,
+        valid: StatusCode,
+    ) -> Result<ApiResponse<'_>, ClientError> {
+        let response = self.send(request).await?;
+        if response.status.is_success() || response.status == valid {
+            Ok(response)
+        } else {
+            Err(response.into_error().await)
+        }
     }
 
     /// Reads an object of the API.
@@ -342,28 +350,28 @@ impl Client {
 
     /// Reads a list of keys or entries. Status 404 means an empty list.
     pub(crate) async fn list<T: DeserializeOwned>(&self, path: impl Into<Path>) -> Result<Vec<T>, ClientError> {
-        self.ask_or(&ApiRequest::get(path), StatusCode::NOT_FOUND).await?.list().await
+        self.send_accepting(&ApiRequest::get(path), StatusCode::NOT_FOUND).await?.list().await
     }
 
     /// Returns the decoded body of the response.
     pub(crate) async fn json<T: DeserializeOwned>(&self, request: &ApiRequest) -> Result<T, ClientError> {
-        self.ask(request).await?.json().await
+        self.send_ok(request).await?.json().await
     }
 
-    /// Sends a request that may be repeated until it is answered, for up to `patience`, while another attempt may succeed.
-    pub(crate) async fn json_within<T: DeserializeOwned>(
+    /// Sends a request that may be repeated until it is answered, for up to `timeout`, while another attempt may succeed.
+    pub(crate) async fn json_with_retry<T: DeserializeOwned>(
         &self,
         request: &ApiRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<T, ClientError> {
-        let end = Instant::now() + patience;
-        let mut pause = PAUSE_MIN;
+        let end = Instant::now() + timeout;
+        let mut pause = RETRY_DELAY_MIN;
         loop {
             match self.json(request).await {
                 Err(error) if error.is_transient() && Instant::now() + pause < end => time::sleep(pause).await,
-                answer => return answer,
+                response => return response,
             }
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = (pause * 2).min(RETRY_DELAY_MAX);
         }
     }
 
@@ -372,18 +380,18 @@ impl Client {
     }
 
     async fn connect(&self) -> Result<Connection, ClientError> {
-        let first = self.reached.load(Ordering::Relaxed);
+        let first = self.last_server.load(Ordering::Relaxed);
         let mut attempts = Vec::new();
         for n in 0..self.servers.len() {
             let server = (first + n) % self.servers.len();
             let guard = || self.guard.as_ref().map_or(Ok(()), |guard| guard());
             let opened = match guard() {
-                Ok(()) => open(&self.servers[server], CONNECT.min(self.timeout)).await,
+                Ok(()) => open(&self.servers[server], CONNECT_TIMEOUT.min(self.timeout)).await,
                 Err(reason) => Err(reason),
             };
             match opened.and_then(|opened| guard().map(|()| opened)) {
                 Ok((sender, _driver)) => {
-                    self.reached.store(server, Ordering::Relaxed);
+                    self.last_server.store(server, Ordering::Relaxed);
                     return Ok(Connection { server, sender, _driver });
                 }
                 Err(reason) => attempts.push((self.servers[server].clone(), reason)),
@@ -397,11 +405,11 @@ impl Client {
         &self,
         mut connection: Connection,
         api_request: &ApiRequest,
-    ) -> Result<Option<Answer<'_>>, ClientError> {
+    ) -> Result<Option<ApiResponse<'_>>, ClientError> {
         let server = &self.servers[connection.server];
         let call = api_request.call(server);
         let request = request(server, api_request, self).await?;
-        let after = self.timeout + api_request.extra;
+        let after = self.timeout + api_request.extra_timeout;
         match time::timeout(after, connection.sender.try_send_request(request)).await {
             Err(_) => Err(ClientError::Timeout { call, after }),
             Ok(Ok(response)) => {
@@ -410,12 +418,12 @@ impl Client {
                     self.is_leaderless.store(known == "false", Ordering::Relaxed);
                 }
                 let body = body.into_data_stream();
-                let answer = Answer { status: head.status, head, body, call, connection, client: self };
-                self.was_shortened.fetch_or(answer.is_shortened(), Ordering::Relaxed);
-                Ok(Some(answer))
+                let reply = ApiResponse { status: head.status, head, body, call, connection, client: self };
+                self.was_acl_filtered.fetch_or(reply.is_acl_filtered(), Ordering::Relaxed);
+                Ok(Some(reply))
             }
             Ok(Err(e)) if e.message().is_some() => Ok(None),
-            Ok(Err(e)) => Err(ClientError::Broken { call, reason: innermost(e.error()) }),
+            Ok(Err(e)) => Err(ClientError::ConnectionLost { call, reason: innermost(e.error()) }),
         }
     }
 }
@@ -425,7 +433,7 @@ impl Client {
 async fn is_consul(server: &Server, within: Duration) -> bool {
     let client = Client::new(vec![server.clone()], within);
     // Boxed, because each request may begin with this check.
-    let status = async |request| Box::pin(client.send(&request)).await.ok().map(|answer| answer.status);
+    let status = async |request| Box::pin(client.send(&request)).await.ok().map(|response| response.status);
     status(ApiRequest::new(Method::OPTIONS, "/v1/cluster/leader")).await == Some(StatusCode::NOT_FOUND)
         && status(ApiRequest::get("/v1/status/leader")).await == Some(StatusCode::OK)
 }
@@ -436,7 +444,7 @@ async fn open(server: &Server, within: Duration) -> Result<(SendRequest<Body>, D
         Ok(Err(e)) => return Err(io_reason(&e)),
         Ok(Ok(stream)) => stream,
     };
-    connection::begin(stream).await.map_err(|e| innermost(&e))
+    connection::start_http(stream).await.map_err(|e| innermost(&e))
 }
 
 async fn request(
@@ -461,7 +469,7 @@ async fn request(
             file_body(path, bar).await?
         }
     };
-    builder.body(body).map_err(|source| ClientError::Form { call: api_request.call(server), source })
+    builder.body(body).map_err(|source| ClientError::InvalidRequest { call: api_request.call(server), source })
 }
 
 async fn file_body(path: &PathBuf, bar: &ProgressBar) -> Result<Body, ClientError> {
@@ -482,7 +490,7 @@ async fn file_body(path: &PathBuf, bar: &ProgressBar) -> Result<Body, ClientErro
 }
 
 /// A response whose body has not been read yet.
-pub(crate) struct Answer<'a> {
+pub(crate) struct ApiResponse<'a> {
     pub(crate) status: StatusCode,
     pub(crate) call: Call,
     head: hyper::http::response::Parts,
@@ -491,7 +499,7 @@ pub(crate) struct Answer<'a> {
     client: &'a Client,
 }
 
-impl Answer<'_> {
+impl ApiResponse<'_> {
     /// Returns the index for the next blocking query.
     pub(crate) fn index(&self) -> Option<u64> {
         self.head.headers.get(headers::INDEX)?.to_str().ok()?.parse().ok()
@@ -503,14 +511,14 @@ impl Answer<'_> {
     }
 
     /// Returns whether the response omits entries that the client's token may not read.
-    pub(crate) fn is_shortened(&self) -> bool {
+    pub(crate) fn is_acl_filtered(&self) -> bool {
         self.header(headers::FILTERED_BY_ACLS) == Some("true")
     }
 
     /// Fails if the response omits entries that the client's token may not read. For commands that act on missing entries.
-    pub(crate) fn whole(self) -> Result<Self, ClientError> {
-        if self.is_shortened() {
-            return Err(ClientError::Shortened(self.call));
+    pub(crate) fn require_unfiltered(self) -> Result<Self, ClientError> {
+        if self.is_acl_filtered() {
+            return Err(ClientError::AclFiltered(self.call));
         }
         Ok(self)
     }
@@ -529,7 +537,9 @@ impl Answer<'_> {
     pub(crate) async fn chunk(&mut self) -> Result<Option<Bytes>, ClientError> {
         match time::timeout(self.client.timeout, self.body.try_next()).await {
             Err(_) => Err(ClientError::Timeout { call: self.call.clone(), after: self.client.timeout }),
-            Ok(chunk) => chunk.map_err(|e| ClientError::Broken { call: self.call.clone(), reason: innermost(&e) }),
+            Ok(chunk) => {
+                chunk.map_err(|e| ClientError::ConnectionLost { call: self.call.clone(), reason: innermost(&e) })
+            }
         }
     }
 
@@ -574,7 +584,7 @@ impl Answer<'_> {
         let text = match serde_json::from_slice(&bytes) {
             Ok(ErrorResponse { error }) => error,
             Err(_) if status == StatusCode::NOT_FOUND && client.is_consul(at).await => {
-                return ClientError::Consul { server: call.server, source_of: client.source, is_refused: false };
+                return ClientError::Consul { server: call.server, address_source: client.source, is_refused: false };
             }
             Err(_) => String::from_utf8_lossy(&bytes).trim().to_owned(),
         };

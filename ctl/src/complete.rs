@@ -19,19 +19,19 @@ use serde::de::IgnoredAny;
 use std::{collections::BTreeMap, ffi::OsStr, io, time::Duration};
 
 /// Set by the script to the name of its shell.
-const VARIABLE: &str = "KONSULCTL_COMPLETE";
+const SHELL_VARIABLE: &str = "KONSULCTL_COMPLETE";
 /// Timeout of the request. The user is typing, so a later response is useless.
-const PATIENCE: Duration = Duration::from_millis(400);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
 /// Maximum number of suggested keys. A longer list does not help.
 const KEYS_MAX: usize = 200;
 const NAMES_MAX: usize = 2_000;
 
 /// Answers a completion request for the commands that `whole` returns. Returns `false` if this is not such a request.
-pub(crate) fn answer(whole: fn() -> Command) -> bool {
-    let asked = CompleteEnv::with_factory(|| with_completers(whole())).var(VARIABLE);
+pub(crate) fn handle_request(whole: fn() -> Command) -> bool {
+    let requested = CompleteEnv::with_factory(|| with_completers(whole())).var(SHELL_VARIABLE);
     let dir = std::env::current_dir().ok();
     // No error is reported, because a shell would show it in the middle of the line that the user is typing.
-    asked.try_complete(std::env::args_os(), dir.as_deref()).unwrap_or(true)
+    requested.try_complete(std::env::args_os(), dir.as_deref()).unwrap_or(true)
 }
 
 /// Returns the script with which a shell requests completions.
@@ -42,7 +42,7 @@ pub(crate) fn script(shell: Shell) -> io::Result<Vec<u8>> {
         .completer(&shell.to_string())
         .ok_or_else(|| io::Error::other("completion is not supported for this shell"))?;
     let mut script = Vec::new();
-    known.write_registration(VARIABLE, NAME, NAME, NAME, &mut script)?;
+    known.write_registration(SHELL_VARIABLE, NAME, NAME, NAME, &mut script)?;
     if shell == Shell::Zsh {
         // If zsh finds the script in $fpath, the script itself is the function that is called for the first word.
         script.extend_from_slice(
@@ -93,9 +93,9 @@ fn services() -> Vec<CompletionCandidate> {
 fn fetch<T: serde::de::DeserializeOwned>(path: Path) -> Option<T> {
     let servers = servers(std::env::args())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    let client = Client::new(servers, PATIENCE);
-    let answer = async { client.get(path).await };
-    runtime.block_on(async { tokio::time::timeout(PATIENCE, answer).await }).ok()?.ok()
+    let client = Client::new(servers, REQUEST_TIMEOUT);
+    let response = async { client.get(path).await };
+    runtime.block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, response).await }).ok()?.ok()
 }
 
 fn servers(mut args: impl Iterator<Item = String>) -> Option<Vec<Server>> {
@@ -109,7 +109,7 @@ fn servers(mut args: impl Iterator<Item = String>) -> Option<Vec<Server>> {
             return named.split(',').map(|server| server.parse().ok()).collect();
         }
     }
-    server::usual().ok().map(|(servers, _)| servers)
+    server::default_servers().ok().map(|(servers, _)| servers)
 }
 
 #[cfg(test)]
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_server_on_the_line_is_asked() {
+    fn completion_uses_the_server_on_the_command_line() {
         let named = |line: &str| {
             let servers = servers(line.split(' ').map(str::to_owned)).expect("servers");
             servers.iter().map(ToString::to_string).collect::<Vec<_>>()

@@ -65,7 +65,7 @@ pub(crate) async fn open(
 }
 
 /// Converts a request to the form for a direct connection to the server: only the path, with the host in a header.
-pub(crate) fn addressed<B>(request: Request<B>) -> Result<Request<B>, hyper::http::Error> {
+pub(crate) fn to_origin_form<B>(request: Request<B>) -> Result<Request<B>, hyper::http::Error> {
     let (mut head, body) = request.into_parts();
     let authority = head.uri.authority().map_or("", |authority| authority.as_str());
     head.headers.insert(HOST, HeaderValue::from_str(authority)?);
@@ -74,11 +74,11 @@ pub(crate) fn addressed<B>(request: Request<B>) -> Result<Request<B>, hyper::htt
 }
 
 /// Begins HTTP on a connection to a server.
-pub(crate) async fn begin<B>(stream: Stream) -> hyper::Result<(SendRequest<B>, Driver)>
+pub(crate) async fn start_http<B>(stream: Stream) -> hyper::Result<(SendRequest<B>, Driver)>
 where
     B: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
-    let (sender, connection) = handshake(TokioIo::new(EarlyAnswer::new(stream))).await?;
+    let (sender, connection) = handshake(TokioIo::new(EarlyResponseStream::new(stream))).await?;
     // The error is ignored here, because the request on this connection receives it as well.
     let mut driver = Driver::new();
     driver.spawn(async move { drop(connection.await) });
@@ -86,19 +86,19 @@ where
 }
 
 #[derive(Debug)]
-struct EarlyAnswer<S> {
+struct EarlyResponseStream<S> {
     stream: S,
     /// The error of the first failed write.
     failure: Option<io::Error>,
 }
 
-impl<S> EarlyAnswer<S> {
+impl<S> EarlyResponseStream<S> {
     fn new(stream: S) -> Self {
         Self { stream, failure: None }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for EarlyAnswer<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = ready!(Pin::new(&mut self.stream).poll_read(cx, buf));
@@ -110,7 +110,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for EarlyAnswer<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyAnswer<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         if self.failure.is_none() {
             match ready!(Pin::new(&mut self.stream).poll_write(cx, buf)) {
@@ -139,9 +139,9 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Join, join};
 
     /// A stream that refuses all writes, and contains this response.
-    struct Refusing;
+    struct FailingWriter;
 
-    impl AsyncWrite for Refusing {
+    impl AsyncWrite for FailingWriter {
         fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, _: &[u8]) -> Poll<io::Result<usize>> {
             Poll::Ready(Err(ErrorKind::BrokenPipe.into()))
         }
@@ -155,18 +155,18 @@ mod tests {
         }
     }
 
-    fn refusing(answer: &'static [u8]) -> EarlyAnswer<Join<&'static [u8], Refusing>> {
-        EarlyAnswer::new(join(answer, Refusing))
+    fn failing_stream(response: &'static [u8]) -> EarlyResponseStream<Join<&'static [u8], FailingWriter>> {
+        EarlyResponseStream::new(join(response, FailingWriter))
     }
 
     #[tokio::test]
-    async fn the_answer_is_read_after_writing_failed_and_then_the_failure_is_reported() {
-        let mut stream = refusing(b"too large");
+    async fn the_response_is_read_before_a_write_failure_is_reported() {
+        let mut stream = failing_stream(b"too large");
         stream.write_all(&[0; 100_000]).await.expect("what the server does not take is dropped");
         stream.flush().await.expect("nothing is left to send");
-        let mut answer = [0; 9];
-        stream.read_exact(&mut answer).await.expect("the answer");
-        assert_eq!(&answer, b"too large");
+        let mut response = [0; 9];
+        stream.read_exact(&mut response).await.expect("the answer");
+        assert_eq!(&response, b"too large");
         assert_eq!(stream.read_u8().await.map_err(|e| e.kind()), Err(ErrorKind::BrokenPipe));
     }
 }

@@ -12,12 +12,12 @@ pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) output: Output,
     /// Whether the command has already printed which nodes answer.
-    pub(crate) has_told_of_nodes: Cell<bool>,
+    pub(crate) has_printed_reachability: Cell<bool>,
 }
 
 impl Context {
     pub(crate) fn new(client: Client, output: Output) -> Self {
-        Self { client, output, has_told_of_nodes: Cell::new(false) }
+        Self { client, output, has_printed_reachability: Cell::new(false) }
     }
 
     /// Sends a request and prints the response: as JSON if requested, otherwise as the text that `text` returns.
@@ -26,7 +26,7 @@ impl Context {
         request: &ApiRequest,
         text: impl FnOnce(&T) -> String,
     ) -> anyhow::Result<Exit> {
-        let answer: T = self.client.json(request).await?;
-        self.output.result(&answer, || text(&answer))
+        let response: T = self.client.json(request).await?;
+        self.output.result(&response, || text(&response))
     }
 }

@@ -12,11 +12,11 @@ const CONTEXT_LINES: usize = 2;
 pub(crate) fn difference(before: Option<&[u8]>, after: &[u8]) -> Vec<String> {
     let before = before.unwrap_or_default();
     if is_binary(before) || is_binary(after) {
-        return [whole('-', before), whole('+', after)].concat();
+        return [mark_value('-', before), mark_value('+', after)].concat();
     }
     let old = lines(before);
     let new = lines(after);
-    if before != after && old.iter().map(|line| without_return(line)).eq(new.iter().map(|line| without_return(line))) {
+    if before != after && old.iter().map(|line| strip_cr(line)).eq(new.iter().map(|line| strip_cr(line))) {
         return vec!["(only ends of lines differ)".to_owned()];
     }
     let mut shown = Vec::new();
@@ -25,9 +25,9 @@ pub(crate) fn difference(before: Option<&[u8]>, after: &[u8]) -> Vec<String> {
         shown.extend((start > 0).then(|| format!("@@ line {}", start + 1)));
         for (tag, removed, added) in group.iter().map(similar::DiffOp::as_tag_tuple) {
             if tag == DiffTag::Equal {
-                shown.extend(marked(' ', &old[removed]));
+                shown.extend(mark_lines(' ', &old[removed]));
             } else {
-                shown.extend(marked('-', &old[removed]).into_iter().chain(marked('+', &new[added])));
+                shown.extend(mark_lines('-', &old[removed]).into_iter().chain(mark_lines('+', &new[added])));
             }
         }
     }
@@ -39,7 +39,7 @@ pub(crate) fn difference(before: Option<&[u8]>, after: &[u8]) -> Vec<String> {
 }
 
 /// Escapes one line for a terminal. Also escapes combining accents, because `é` and `e` with an accent look the same.
-pub(crate) fn visible(line: &[u8]) -> String {
+pub(crate) fn escape_line(line: &[u8]) -> String {
     let is_accent = |c: char| ('\u{300}'..='\u{36f}').contains(&c);
     let shown = escape_name(line);
     if !shown.contains(is_accent) {
@@ -58,17 +58,17 @@ fn lines(value: &[u8]) -> Vec<&[u8]> {
     value.split_inclusive(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\n").unwrap_or(line)).collect()
 }
 
-fn without_return(line: &[u8]) -> &[u8] {
+fn strip_cr(line: &[u8]) -> &[u8] {
     line.strip_suffix(b"\r").unwrap_or(line)
 }
 
-fn marked(mark: char, lines: &[&[u8]]) -> Vec<String> {
-    lines.iter().map(|line| format!("{mark} {}", visible(line))).collect()
+fn mark_lines(mark: char, lines: &[&[u8]]) -> Vec<String> {
+    lines.iter().map(|line| format!("{mark} {}", escape_line(line))).collect()
 }
 
-fn whole(mark: char, value: &[u8]) -> Vec<String> {
+fn mark_value(mark: char, value: &[u8]) -> Vec<String> {
     if !is_binary(value) {
-        return marked(mark, &lines(value));
+        return mark_lines(mark, &lines(value));
     }
     vec![format!("{mark} ({} bytes, not text, SHA-256 {}…)", value.len(), hex(&Sha256::digest(value)[..6]))]
 }

@@ -11,7 +11,7 @@ pub(crate) fn now_ms() -> u64 {
 /// Parses a duration of whole numbers. A bare number is rejected, because its unit is unknown.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     let is_whole = text.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    parse_go(text).filter(|_| is_whole).ok_or_else(|| wrong(text))
+    parse_go(text).filter(|_| is_whole).ok_or_else(|| invalid_message(text))
 }
 
 /// Parses a duration that may begin with days: `30d`, `1d12h`.
@@ -19,7 +19,7 @@ pub(crate) fn parse_days(text: &str) -> Result<Duration, String> {
     let Some((days, rest)) = text.split_once('d') else { return parse(text) };
     let days = days.parse::<u64>().ok().and_then(|days| days.checked_mul(24 * 3600)).map(Duration::from_secs);
     let rest = if rest.is_empty() { Duration::ZERO } else { parse(rest)? };
-    days.and_then(|days| days.checked_add(rest)).ok_or_else(|| wrong(text))
+    days.and_then(|days| days.checked_add(rest)).ok_or_else(|| invalid_message(text))
 }
 
 /// Parses a duration, or a bare number of seconds, which scripts use.
@@ -30,7 +30,7 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
     }
 }
 
-fn wrong(text: &str) -> String {
+fn invalid_message(text: &str) -> String {
     format!("'{text}' is not a duration; write it like 500ms, 10s or 1m30s")
 }
 
@@ -42,22 +42,22 @@ pub(crate) fn parse_go(text: &str) -> Option<Duration> {
 }
 
 /// Checks a duration, and returns it unchanged for the server, which also accepts Go's fractions.
-pub(crate) fn text(given: &str) -> Result<String, String> {
-    if parse_go(given).is_some() { Ok(given.to_owned()) } else { Err(wrong(given)) }
+pub(crate) fn validate(given: &str) -> Result<String, String> {
+    if parse_go(given).is_some() { Ok(given.to_owned()) } else { Err(invalid_message(given)) }
 }
 
 /// Formats a duration for a query string.
-pub(crate) fn query(duration: Duration) -> String {
+pub(crate) fn to_query(duration: Duration) -> String {
     format!("{}ms", duration.as_millis())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{parse, parse_days, parse_seconds, text};
+    use super::{parse, parse_days, parse_seconds, validate};
     use std::time::Duration;
 
     #[test]
-    fn a_duration_may_begin_with_days_where_that_makes_sense() {
+    fn parse_days_accepts_leading_days() {
         for (text, hours) in [("1d", 24), ("30d", 720), ("1d12h", 36), ("2h", 2)] {
             assert_eq!(parse_days(text), Ok(Duration::from_secs(3600 * hours)), "{text}");
         }
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_read_with_their_units_and_nothing_else() {
+    fn only_durations_with_units_are_parsed() {
         for (text, ms) in [("500ms", 500), ("10s", 10_000), ("1m30s", 90_000), ("2h", 7_200_000), ("0s", 0)] {
             assert_eq!(parse(text), Ok(Duration::from_millis(ms)), "{text}");
         }
@@ -86,8 +86,8 @@ mod tests {
     #[test]
     fn a_duration_for_the_server_needs_a_unit() {
         for given in ["200ms", "60s", "1.5s", "1h30m"] {
-            assert_eq!(text(given), Ok(given.to_owned()));
+            assert_eq!(validate(given), Ok(given.to_owned()));
         }
-        assert_eq!(text("60"), Err("'60' is not a duration; write it like 500ms, 10s or 1m30s".to_owned()));
+        assert_eq!(validate("60"), Err("'60' is not a duration; write it like 500ms, 10s or 1m30s".to_owned()));
     }
 }

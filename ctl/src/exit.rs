@@ -29,7 +29,7 @@ pub(crate) enum Exit {
     /// The user interrupted it.
     Interrupted,
     /// The exit code of a command that this program ran.
-    OfCommand(u8),
+    ChildCode(u8),
 }
 
 impl From<Exit> for ExitCode {
@@ -45,7 +45,7 @@ impl From<Exit> for ExitCode {
             Exit::Partial => Self::from(7),
             Exit::Leaderless => Self::from(10),
             Exit::Interrupted => Self::from(130),
-            Exit::OfCommand(code) => Self::from(code),
+            Exit::ChildCode(code) => Self::from(code),
         }
     }
 }
@@ -59,28 +59,28 @@ pub(crate) fn code_of(status: ExitStatus) -> u8 {
 /// A failure with an exit code of its own.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
-pub(crate) struct Stopped {
+pub(crate) struct ExitError {
     pub(crate) exit: Exit,
     pub(crate) text: String,
 }
 
-impl Stopped {
-    pub(crate) fn because(exit: Exit, text: impl Into<String>) -> anyhow::Error {
+impl ExitError {
+    pub(crate) fn with_code(exit: Exit, text: impl Into<String>) -> anyhow::Error {
         Self { exit, text: text.into() }.into()
     }
 }
 
 /// Returns the error for wrong usage that the argument parser does not detect.
 pub(crate) fn usage(text: impl Into<String>) -> anyhow::Error {
-    Stopped::because(Exit::Usage, text)
+    ExitError::with_code(Exit::Usage, text)
 }
 
 /// Returns the error for an unmet precondition. Nothing was changed.
 pub(crate) fn unmet(text: impl Into<String>) -> anyhow::Error {
-    Stopped::because(Exit::Precondition, text)
+    ExitError::with_code(Exit::Precondition, text)
 }
 
 /// Whether a command failed before it changed anything.
 pub(crate) fn is_unmet(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<Stopped>().is_some_and(|stopped| stopped.exit == Exit::Precondition)
+    error.downcast_ref::<ExitError>().is_some_and(|stopped| stopped.exit == Exit::Precondition)
 }

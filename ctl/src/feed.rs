@@ -16,17 +16,17 @@ use std::time::Duration;
 use tokio::time;
 
 /// Timeout of one blocking query.
-pub(crate) const WAIT: Duration = Duration::from_secs(300);
+pub(crate) const BLOCKING_WAIT: Duration = Duration::from_secs(300);
 /// Pauses between failed queries.
-pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+pub(crate) const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// One or several responses of the server that are read together.
 pub(crate) struct Feed<'c> {
     context: &'c Context,
     sources: Vec<Source>,
     /// Whether a response that omits entries which the client's token may not read is an error.
-    is_whole: bool,
+    rejects_filtered: bool,
 }
 
 struct Source {
@@ -40,19 +40,20 @@ pub(crate) type Body = Option<Vec<u8>>;
 impl<'c> Feed<'c> {
     pub(crate) fn new(paths: Vec<Path>, context: &'c Context) -> Self {
         let sources = paths.into_iter().map(|path| Source { path, index: 0 }).collect();
-        Self { context, sources, is_whole: false }
+        Self { context, sources, rejects_filtered: false }
     }
 
     /// Rejects responses that omit entries which the client's token may not read.
-    pub(crate) fn whole(self) -> Self {
-        Self { is_whole: true, ..self }
+    pub(crate) fn require_unfiltered(self) -> Self {
+        Self { rejects_filtered: true, ..self }
     }
 
     /// Reads all responses.
     pub(crate) async fn read(&mut self) -> anyhow::Result<Vec<Body>> {
         let mut bodies = Vec::new();
         for source in &mut self.sources {
-            let (body, index) = ask(&source.path, 0, WAIT, self.is_whole, self.context).await?;
+            let (body, index) =
+                blocking_query(&source.path, 0, BLOCKING_WAIT, self.rejects_filtered, self.context).await?;
             source.index = index;
             bodies.push(body);
         }
@@ -60,11 +61,11 @@ impl<'c> Feed<'c> {
     }
 
     /// Reads all responses, and retries until a server can answer.
-    pub(crate) async fn read_patiently(&mut self) -> anyhow::Result<Vec<Body>> {
-        let mut pause = PAUSE_MIN;
+    pub(crate) async fn read_with_retry(&mut self) -> anyhow::Result<Vec<Body>> {
+        let mut pause = RETRY_DELAY_MIN;
         loop {
             match self.read().await {
-                Err(error) if is_transient(&error) => rest(&mut pause, &error, self.context).await,
+                Err(error) if is_transient(&error) => back_off(&mut pause, &error, self.context).await,
                 done => return done,
             }
         }
@@ -72,12 +73,15 @@ impl<'c> Feed<'c> {
 
     /// Waits until any response differs from the last one that was read. Retries after transient failures.
     pub(crate) async fn changed(&self) -> anyhow::Result<()> {
-        let mut pause = PAUSE_MIN;
+        let mut pause = RETRY_DELAY_MIN;
         loop {
-            let each = self.sources.iter().map(|source| Box::pin(differs(source, self.is_whole, self.context)));
+            let each = self
+                .sources
+                .iter()
+                .map(|source| Box::pin(wait_for_change(source, self.rejects_filtered, self.context)));
             match select_all(each).await.0 {
                 Ok(()) => return Ok(()),
-                Err(error) if is_transient(&error) => rest(&mut pause, &error, self.context).await,
+                Err(error) if is_transient(&error) => back_off(&mut pause, &error, self.context).await,
                 Err(error) => return Err(error),
             }
         }
@@ -90,16 +94,16 @@ impl<'c> Feed<'c> {
 }
 
 /// Pauses after a failed query, each time for longer.
-pub(crate) async fn rest(pause: &mut Duration, error: &anyhow::Error, context: &Context) {
+pub(crate) async fn back_off(pause: &mut Duration, error: &anyhow::Error, context: &Context) {
     context.output.note(&format!("{error:#}; trying again in {pause:?}"));
     time::sleep(*pause).await;
-    *pause = (*pause * 2).min(PAUSE_MAX);
+    *pause = (*pause * 2).min(RETRY_DELAY_MAX);
 }
 
 /// Waits until the index differs. It can also be lower, if the state was replaced by a restore.
-async fn differs(source: &Source, is_whole: bool, context: &Context) -> anyhow::Result<()> {
+async fn wait_for_change(source: &Source, rejects_filtered: bool, context: &Context) -> anyhow::Result<()> {
     loop {
-        let (_, index) = ask(&source.path, source.index, WAIT, is_whole, context).await?;
+        let (_, index) = blocking_query(&source.path, source.index, BLOCKING_WAIT, rejects_filtered, context).await?;
         if index != source.index {
             return Ok(());
         }
@@ -107,25 +111,25 @@ async fn differs(source: &Source, is_whole: bool, context: &Context) -> anyhow::
 }
 
 /// Returns the response and its index, as soon as the index has passed `after`, but no later than after `wait`.
-pub(crate) async fn ask(
+pub(crate) async fn blocking_query(
     path: &Path,
     after: u64,
     wait: Duration,
-    is_whole: bool,
+    rejects_filtered: bool,
     context: &Context,
 ) -> anyhow::Result<(Body, u64)> {
-    let answer = context.client.send(&ApiRequest::get(path.clone()).until_passed(after, wait)).await?;
-    let answer = if is_whole { answer.whole()? } else { answer };
-    let is_absent = answer.status == StatusCode::NOT_FOUND;
+    let response = context.client.send(&ApiRequest::get(path.clone()).blocking(after, wait)).await?;
+    let response = if rejects_filtered { response.require_unfiltered()? } else { response };
+    let is_absent = response.status == StatusCode::NOT_FOUND;
     // Without an index, the next query would not block, and this loop would run without a pause.
-    let index = answer.index().filter(|index| *index > 0);
+    let index = response.index().filter(|index| *index > 0);
     // A response without entries still has an index. If there is none, the server does not support this path.
-    if !answer.status.is_success() && (!is_absent || index.is_none()) {
-        return Err(answer.into_error().await.into());
+    if !response.status.is_success() && (!is_absent || index.is_none()) {
+        return Err(response.into_error().await.into());
     }
-    let index =
-        index.with_context(|| format!("{} returned no X-Consul-Index; is it a Konsul server?", answer.call.server))?;
-    let body = answer.bytes().await?;
+    let index = index
+        .with_context(|| format!("{} returned no X-Consul-Index; is it a Konsul server?", response.call.server))?;
+    let body = response.bytes().await?;
     Ok(((!is_absent).then_some(body), index))
 }
 

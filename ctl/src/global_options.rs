@@ -37,6 +37,6 @@ impl Global {
         if !self.server.is_empty() {
             return Ok((self.server.clone(), Source::Flag));
         }
-        server::usual()
+        server::default_servers()
     }
 }

@@ -5,7 +5,7 @@ use konsul_api::hcl::{self, Dialect, Kind, SyntaxError};
 use serde_json::{Map, Value as Json};
 
 /// The fields of an object in their order. A name may occur twice.
-pub(crate) type Members = Vec<(String, Value)>;
+pub(crate) type Fields = Vec<(String, Value)>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Value {
@@ -13,7 +13,7 @@ pub(crate) enum Value {
     /// A number, or a word such as `true`.
     Word(String),
     List(Vec<Value>),
-    Object(Members),
+    Object(Fields),
 }
 
 impl Value {
@@ -57,31 +57,31 @@ impl Value {
     }
 
     /// Returns this object, or those of this list. Consul accepts both for a block.
-    pub(crate) fn objects(&self) -> Vec<&Members> {
+    pub(crate) fn objects(&self) -> Vec<&Fields> {
         match self {
             Self::Text(_) | Self::Word(_) => Vec::new(),
             Self::List(values) => values.iter().flat_map(Self::objects).collect(),
-            Self::Object(members) => vec![members],
+            Self::Object(fields) => vec![fields],
         }
     }
 
-    pub(crate) fn objects_mut(&mut self) -> Vec<&mut Members> {
+    pub(crate) fn objects_mut(&mut self) -> Vec<&mut Fields> {
         match self {
             Self::Text(_) | Self::Word(_) => Vec::new(),
             Self::List(values) => values.iter_mut().flat_map(Self::objects_mut).collect(),
-            Self::Object(members) => vec![members],
+            Self::Object(fields) => vec![fields],
         }
     }
 
-    fn written(&self, format: Format) -> String {
+    fn serialize(&self, format: Format) -> String {
         match self {
             Self::Text(text) => quoted(text),
             Self::Word(word) => word.clone(),
             Self::List(values) => {
-                format!("[{}]", values.iter().map(|value| value.written(format)).collect::<Vec<_>>().join(", "))
+                format!("[{}]", values.iter().map(|value| value.serialize(format)).collect::<Vec<_>>().join(", "))
             }
-            Self::Object(fields) if format == Format::Hcl => format!("{{{}}}", written(fields, format)),
-            Self::Object(fields) => written(fields, format),
+            Self::Object(fields) if format == Format::Hcl => format!("{{{}}}", serialize(fields, format)),
+            Self::Object(fields) => serialize(fields, format),
         }
     }
 }
@@ -93,12 +93,12 @@ pub(crate) enum Format {
 }
 
 /// Returns a file from which Consul reads these fields. Unlike [`Value::json`], this keeps repeated blocks and lists of blocks.
-pub(crate) fn written(fields: &Members, format: Format) -> String {
+pub(crate) fn serialize(fields: &Fields, format: Format) -> String {
     // HCL has no null, which means the same as an absent field.
     let fields = fields.iter().filter(|(_, value)| !matches!(value, Value::Word(word) if word == "null"));
     let sign = if format == Format::Hcl { " =" } else { ":" };
     let lines: Vec<String> =
-        fields.map(|(name, value)| format!("{}{sign} {}", quoted(name), value.written(format))).collect();
+        fields.map(|(name, value)| format!("{}{sign} {}", quoted(name), value.serialize(format))).collect();
     if format == Format::Hcl { lines.join("\n") } else { format!("{{{}}}", lines.join(",\n")) }
 }
 
@@ -108,13 +108,13 @@ fn quoted(text: &str) -> String {
 }
 
 /// Returns a field. Consul ignores the case of its own names.
-pub(crate) fn member<'m>(members: &'m Members, name: &str) -> Option<&'m Value> {
-    members.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+pub(crate) fn field<'m>(fields: &'m Fields, name: &str) -> Option<&'m Value> {
+    fields.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
 /// Returns the text of a field.
-pub(crate) fn scalar<'m>(members: &'m Members, name: &str) -> Option<&'m str> {
-    member(members, name)?.as_str()
+pub(crate) fn scalar<'m>(fields: &'m Fields, name: &str) -> Option<&'m str> {
+    field(fields, name)?.as_str()
 }
 
 /// Converts a file whose lines end with a carriage return alone. Its first comment would otherwise hide the rest.
@@ -124,12 +124,12 @@ pub(crate) fn with_line_feeds(text: String) -> String {
     if text.trim_end().contains('\n') || !text.trim_end().contains('\r') { text } else { text.replace('\r', "\n") }
 }
 
-pub(crate) fn parse(text: &str) -> anyhow::Result<Members> {
-    let fields = hcl::parse(text, Dialect::Configuration).map(without_places);
+pub(crate) fn parse(text: &str) -> anyhow::Result<Fields> {
+    let fields = hcl::parse(text, Dialect::Configuration).map(without_positions);
     fields.map_err(|SyntaxError { at, why }| anyhow!("line {}: {why}", text[..at].matches('\n').count() + 1))
 }
 
-fn without_places(fields: Vec<(String, hcl::Value)>) -> Members {
+fn without_positions(fields: Vec<(String, hcl::Value)>) -> Fields {
     fields.into_iter().map(|(name, value)| (name, value.into())).collect()
 }
 
@@ -142,7 +142,7 @@ impl From<hcl::Value> for Value {
             Kind::Float(number) => Self::Word(number.to_string()),
             Kind::Text(text) => Self::Text(text),
             Kind::List(values) => Self::List(values.into_iter().map(Self::from).collect()),
-            Kind::Object(fields) => Self::Object(without_places(fields)),
+            Kind::Object(fields) => Self::Object(without_positions(fields)),
         }
     }
 }
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hcl_and_json_give_the_same_members() {
+    fn hcl_and_json_give_the_same_fields() {
         let json = parse(r#"{"a": {"b": {"c": [-1, "x\"y", true]}}, "d": "two\n"}"#).unwrap();
         let hcl =
             parse("# one\na \"b\" { /* two */ c = [-1, \"x\\\"y\", true,] }, // three\n\"d\" = \"two\\n\"").unwrap();
@@ -202,7 +202,7 @@ mod tests {
     fn written_fields_are_read_unchanged() {
         let fields = parse(r#"a "b" { c = [{ d = 1 }, {}] } a { e = "${f "g"}\n\x01" h = [true, 1.5] }"#).unwrap();
         for format in [Format::Hcl, Format::Json] {
-            assert_eq!(parse(&written(&fields, format)).unwrap(), fields);
+            assert_eq!(parse(&serialize(&fields, format)).unwrap(), fields);
         }
     }
 }

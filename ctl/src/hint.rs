@@ -7,7 +7,7 @@ use clap::{
 use strsim::damerau_levenshtein;
 
 /// Commands of other tools, and the equivalent here.
-const OTHER_WORDS: [(&str, &str); 24] = [
+const COMMAND_EQUIVALENTS: [(&str, &str); 24] = [
     ("set", "konsulctl kv put"),
     ("del", "konsulctl kv delete"),
     ("rm", "konsulctl kv delete"),
@@ -34,7 +34,7 @@ const OTHER_WORDS: [(&str, &str); 24] = [
     ("acl bootstrap", "sudo konsulctl acl enable"),
 ];
 /// Returns the error, except for Consul's `-http-addr=…`. The parser reads it as `-h`, and the printed help would look like success.
-pub(crate) fn of_help(error: Error, args: &[String]) -> Error {
+pub(crate) fn reject_accidental_help(error: Error, args: &[String]) -> Error {
     let is_address = |arg: &&String| arg.starts_with("-http-addr");
     match args.iter().find(is_address).filter(|_| error.kind() == ErrorKind::DisplayHelp) {
         Some(arg) => {
@@ -53,10 +53,10 @@ pub(crate) fn add(error: &mut Error, args: &[String], whole: &Command) {
     };
     let hint = match error.kind() {
         ErrorKind::InvalidSubcommand => {
-            given(ContextKind::InvalidSubcommand).and_then(|word| command(&word, args, whole))
+            given(ContextKind::InvalidSubcommand).and_then(|word| suggest_command(&word, args, whole))
         }
         ErrorKind::UnknownArgument => given(ContextKind::InvalidArg)
-            .and_then(|found| program(&found, args, whole).or_else(|| option(&found, args, whole))),
+            .and_then(|found| suggest_separator(&found, args, whole).or_else(|| suggest_option(&found, args, whole))),
         _ => None,
     };
     if let Some(hint) = hint {
@@ -77,18 +77,18 @@ fn path<'c>(args: &[String], whole: &'c Command) -> Vec<&'c Command> {
     path
 }
 
-fn command(word: &str, args: &[String], whole: &Command) -> Option<String> {
+fn suggest_command(word: &str, args: &[String], whole: &Command) -> Option<String> {
     // The arguments after the unknown word belong to the intended command.
     let before = args.iter().position(|arg| arg == word).map_or(args, |at| &args[..at]);
     let path = path(before, whole);
     let is_first = path.len() == 1;
     let names: Vec<&str> = path.iter().map(|command| command.get_name()).collect();
-    let said = [&names[1..], &[word]].concat().join(" ");
+    let text = [&names[1..], &[word]].concat().join(" ");
     // `kv rm` matches the entry for `rm`, because its equivalent is also in the group `kv`.
     let group = format!("{} ", names.join(" "));
     let is_meant =
-        |(known, here): &&(&str, &str)| *known == said || (!is_first && *known == word && here.starts_with(&group));
-    if let Some((_, here)) = OTHER_WORDS.iter().find(is_meant) {
+        |(known, here): &&(&str, &str)| *known == text || (!is_first && *known == word && here.starts_with(&group));
+    if let Some((_, here)) = COMMAND_EQUIVALENTS.iter().find(is_meant) {
         return Some(format!("did you mean `{here}`?"));
     }
     // The word is a command of a group, written without the group.
@@ -103,14 +103,14 @@ fn command(word: &str, args: &[String], whole: &Command) -> Option<String> {
 }
 
 /// Suggests `--` for a line like `konsulctl lock x sleep 1`, where it must precede the command to run.
-fn program(found: &str, args: &[String], whole: &Command) -> Option<String> {
+fn suggest_separator(found: &str, args: &[String], whole: &Command) -> Option<String> {
     let runs_program = path(args, whole).last()?.get_positionals().any(clap::Arg::is_last_set);
     let is_missing = runs_program && !found.starts_with('-') && !args.iter().any(|arg| arg == "--");
     is_missing.then(|| format!("write -- before the command to run: -- {found} …"))
 }
 
 /// Suggests two dashes. Consul's options have one dash, so the parser reads `-recurse` as `-r`, `-e` and so on.
-fn option(found: &str, args: &[String], whole: &Command) -> Option<String> {
+fn suggest_option(found: &str, args: &[String], whole: &Command) -> Option<String> {
     let with_one_dash = |arg: &&String| arg.len() > 2 && arg.starts_with(found) && !arg.starts_with("--");
     let name = args.iter().find(with_one_dash)?.trim_start_matches('-').split('=').next()?;
     // An option of Consul that has another name here.
@@ -124,7 +124,7 @@ mod tests {
     use crate::args::Args;
     use clap::{CommandFactory as _, Parser as _};
 
-    fn told(line: &str) -> String {
+    fn error_text(line: &str) -> String {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
         let mut error = Args::try_parse_from(&args).expect_err(line);
         super::add(&mut error, &args[1..], &Args::command());
@@ -150,17 +150,17 @@ mod tests {
             ("konsulctl lock x sleep 1", "write -- before the command"),
             ("konsulctl watch key x sleep 1", "write -- before the command"),
         ] {
-            let told = told(line);
-            assert!(told.contains("tip: ") && told.contains(meant), "{line}: {told}");
+            let reported = error_text(line);
+            assert!(reported.contains("tip: ") && reported.contains(meant), "{line}: {reported}");
         }
         let args = ["konsulctl", "-http-addr=x:1", "kv", "get", "a"].map(str::to_owned);
-        let error = super::of_help(Args::try_parse_from(&args).expect_err("it is read as -h"), &args);
+        let error = super::reject_accidental_help(Args::try_parse_from(&args).expect_err("it is read as -h"), &args);
         assert!(error.use_stderr() && error.to_string().contains("--server URL"), "{error}");
         for line in ["konsulctl nonsense", "konsulctl kv get a -x", "konsulctl kv get a --nonsense"] {
             assert!(
-                !told(line).contains("tip: did you") && !told(line).contains("two dashes"),
+                !error_text(line).contains("tip: did you") && !error_text(line).contains("two dashes"),
                 "{line}: {}",
-                told(line)
+                error_text(line)
             );
         }
     }

@@ -9,19 +9,19 @@ use tokio::signal::{
 };
 
 /// SIGTERM and SIGINT, for commands that have to finish something first.
-pub(crate) struct Stop {
+pub(crate) struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
 }
 
-impl Stop {
+impl StopSignals {
     pub(crate) fn listen() -> anyhow::Result<Self> {
         let listen = |kind| signal(kind).context("wait for signals");
         Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
     }
 
     /// Waits until this program is asked to end.
-    pub(crate) async fn asked(&mut self) {
+    pub(crate) async fn recv(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
@@ -30,7 +30,9 @@ impl Stop {
 }
 
 /// Runs a command that Ctrl-C ends successfully. The command may be dropped at any time, because it only reads or can be repeated.
-pub(crate) async fn ends(command: Pin<Box<impl Future<Output = anyhow::Result<Exit>>>>) -> anyhow::Result<Exit> {
+pub(crate) async fn succeed_on_ctrl_c(
+    command: Pin<Box<impl Future<Output = anyhow::Result<Exit>>>>,
+) -> anyhow::Result<Exit> {
     tokio::select! {
         interrupted = ctrl_c() => interrupted.context("wait for Ctrl-C").map(|()| Exit::Done),
         ended = command => ended,
@@ -38,7 +40,7 @@ pub(crate) async fn ends(command: Pin<Box<impl Future<Output = anyhow::Result<Ex
 }
 
 /// Does some work, which Ctrl-C ends with an error.
-pub(crate) async fn fails<T>(work: Pin<Box<impl Future<Output = anyhow::Result<T>>>>) -> anyhow::Result<T> {
+pub(crate) async fn fail_on_ctrl_c<T>(work: Pin<Box<impl Future<Output = anyhow::Result<T>>>>) -> anyhow::Result<T> {
     tokio::select! {
         interrupted = ctrl_c() => {
             interrupted.context("wait for Ctrl-C")?;

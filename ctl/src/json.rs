@@ -3,33 +3,34 @@
 use serde_json::Value;
 
 /// Returns the text of a field, which is empty if the object lacks it.
-pub(crate) fn text<'v>(object: &'v Value, member: &str) -> &'v str {
-    object[member].as_str().unwrap_or_default()
+pub(crate) fn text<'v>(object: &'v Value, field: &str) -> &'v str {
+    object[field].as_str().unwrap_or_default()
 }
 
 /// Returns the elements of a field, which Go writes as `null` or omits if there are none.
-pub(crate) fn elements<'v>(object: &'v Value, member: &str) -> &'v [Value] {
-    object[member].as_array().map_or(&[], Vec::as_slice)
+pub(crate) fn elements<'v>(object: &'v Value, field: &str) -> &'v [Value] {
+    object[field].as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Returns only the given fields of an object.
-pub(crate) fn only(object: &Value, members: &[&str]) -> Value {
-    Value::Object(members.iter().filter_map(|name| Some(((*name).to_owned(), object.get(name)?.clone()))).collect())
+pub(crate) fn select_fields(object: &Value, fields: &[&str]) -> Value {
+    Value::Object(fields.iter().filter_map(|name| Some(((*name).to_owned(), object.get(name)?.clone()))).collect())
 }
 
 /// Returns the fields of an object that are not known, and have another value than the default.
 pub(crate) fn unknown_fields(object: &Value, is_known: impl Fn(&str) -> bool) -> Vec<&str> {
-    let set = object.as_object().into_iter().flatten().filter(|(_, it)| essence(it).is_some() && *it != "default");
+    let set =
+        object.as_object().into_iter().flatten().filter(|(_, it)| without_empty(it).is_some() && *it != "default");
     set.map(|(name, _)| name.as_str()).filter(|name| !is_known(name)).collect()
 }
 
 /// Returns the value without its empty fields, or `None` if nothing is left. Versions differ in which empty fields they write.
-pub(crate) fn essence(value: &Value) -> Option<Value> {
+pub(crate) fn without_empty(value: &Value) -> Option<Value> {
     let is_empty = match value {
-        Value::Object(members) => {
-            let members = members.iter().filter_map(|(name, value)| Some((name.clone(), essence(value)?)));
-            let members: serde_json::Map<_, _> = members.collect();
-            return (!members.is_empty()).then_some(Value::Object(members));
+        Value::Object(fields) => {
+            let fields = fields.iter().filter_map(|(name, value)| Some((name.clone(), without_empty(value)?)));
+            let fields: serde_json::Map<_, _> = fields.collect();
+            return (!fields.is_empty()).then_some(Value::Object(fields));
         }
         Value::Array(elements) => elements.is_empty(),
         Value::String(text) => text.is_empty(),
@@ -47,6 +48,6 @@ pub(crate) fn unknown_in_row(row: &Value, known: &str) -> Vec<String> {
 }
 
 /// Explains why a changed object with these unknown fields is not written to Consul.
-pub(crate) fn keeps_unknown(fields: &[String]) -> String {
+pub(crate) fn unknown_fields_message(fields: &[String]) -> String {
     format!("Consul keeps its own version, because Konsul lacks its {}", fields.join(", "))
 }

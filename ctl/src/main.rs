@@ -49,18 +49,18 @@ use crate::{
     client::{Client, ClientError},
     cluster::leaderless,
     context::Context,
-    exit::{Exit, Stopped},
-    output::{Output, ReaderGone},
+    exit::{Exit, ExitError},
+    output::{Output, StdoutClosed},
 };
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    if complete::answer(args::command) {
+    if complete::handle_request(args::command) {
         return ExitCode::SUCCESS;
     }
     let args = match args::parse() {
         Ok(args) => args,
-        Err(e) => return refused(e).into(),
+        Err(e) => return report_parse_error(e).into(),
     };
     let output = Output::new(args.global.json);
     if args.global.wide {
@@ -89,44 +89,44 @@ async fn run(args: Args, output: Output) -> Exit {
         output.error(&wrong);
         return Exit::Usage;
     }
-    let client = Client::new(servers, args.global.timeout).named_by(source);
+    let client = Client::new(servers, args.global.timeout).with_source(source);
     let context = Context::new(client, output);
     let done = tokio::select! {
         done = Box::pin(cmd::run(args.command, args::command(), &context)) => done,
-        never = waiting::tell(&context) => match never {},
+        never = waiting::report_slow_request(&context) => match never {},
     };
     match done {
         Ok(exit) => {
-            remark(&context).await;
+            print_response_notes(&context).await;
             exit
         }
-        Err(e) => failed(&e, &context).await,
+        Err(e) => report_failure(&e, &context).await,
     }
 }
 
 /// Prints notes about a successful response: a Consul agent sent it, or it may be outdated.
-async fn remark(context: &Context) {
-    if let Some(consul) = context.client.consul() {
+async fn print_response_notes(context: &Context) {
+    if let Some(consul) = context.client.consul_error() {
         context.output.note(&format!("Note: {consul}"));
     }
-    if context.client.was_shortened() {
+    if context.client.was_acl_filtered() {
         context.output.note("Note: the output omits what your token may not read");
     }
-    if !context.has_told_of_nodes.get()
-        && context.client.heard_of_no_leader()
-        && let Some(status) = leaderless::look(&context.client).await.filter(|status| !status.has_quorum)
+    if !context.has_printed_reachability.get()
+        && context.client.saw_no_leader()
+        && let Some(status) = leaderless::fetch_status(&context.client).await.filter(|status| !status.has_quorum)
     {
         context.output.note(&format!("Note: this may be outdated; {}", leaderless::diagnosis(&status)));
     }
 }
 
 /// Prints the reason of a failure and, if the cluster has no leader, which of its nodes answer.
-async fn failed(error: &anyhow::Error, context: &Context) -> Exit {
-    if error.is::<ReaderGone>() {
+async fn report_failure(error: &anyhow::Error, context: &Context) -> Exit {
+    if error.is::<StdoutClosed>() {
         return Exit::Done;
     }
     let of_client = || error.chain().filter_map(|cause| cause.downcast_ref::<ClientError>());
-    let mut exit = match error.downcast_ref::<Stopped>() {
+    let mut exit = match error.downcast_ref::<ExitError>() {
         Some(stopped) => stopped.exit,
         None if of_client().any(ClientError::is_leaderless) => Exit::Leaderless,
         None => Exit::Failed,
@@ -134,14 +134,14 @@ async fn failed(error: &anyhow::Error, context: &Context) -> Exit {
     let mut text = format!("{error:#}");
     let may_be_leaderless = exit == Exit::Failed && of_client().any(ClientError::may_be_leaderless);
     if (exit == Exit::Leaderless || may_be_leaderless)
-        && let Some(status) = leaderless::look(&context.client).await
+        && let Some(status) = leaderless::fetch_status(&context.client).await
         && (exit == Exit::Leaderless || !status.has_quorum)
     {
         exit = Exit::Leaderless;
         text = format!("{text}\n{}", leaderless::diagnosis(&status));
     }
     if let Some(consul) =
-        context.client.consul().filter(|_| !of_client().any(|error| matches!(error, ClientError::Consul { .. })))
+        context.client.consul_error().filter(|_| !of_client().any(|error| matches!(error, ClientError::Consul { .. })))
     {
         text = format!("{text}\n{consul}");
     }
@@ -150,9 +150,9 @@ async fn failed(error: &anyhow::Error, context: &Context) -> Exit {
 }
 
 /// Prints a result of the parser: help and version are successful, everything else is an error.
-fn refused(error: clap::Error) -> Exit {
+fn report_parse_error(error: clap::Error) -> Exit {
     let args: Vec<String> = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
-    let mut error = hint::of_help(error, &args);
+    let mut error = hint::reject_accidental_help(error, &args);
     hint::add(&mut error, &args, &args::command());
     if error.use_stderr() && args.iter().any(|arg| arg == "--json") {
         Output::new(true).error(error.render().to_string().trim());

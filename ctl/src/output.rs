@@ -23,18 +23,18 @@ use std::{
 };
 
 /// Spaces between two columns of a table.
-const GAP: u16 = 2;
+const COLUMN_GAP: u16 = 2;
 /// Words up to this length, such as ids, times and addresses, are not broken in a narrow table, so that users can copy them.
 const WORD_CHARS_MAX: usize = 44;
 /// Length to which tables shorten the values of keys and the output of checks.
 const CELL_CHARS_MAX: usize = 60;
 /// Interval between two frames of a spinner.
-const TICK: Duration = Duration::from_millis(100);
+const SPINNER_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The reader of stdout has closed it, for example in `konsulctl kv list | head`. This is not a failure.
 #[derive(Debug, thiserror::Error)]
 #[error("the reader of the output has closed it")]
-pub(crate) struct ReaderGone;
+pub(crate) struct StdoutClosed;
 
 /// The printer that all commands use.
 #[derive(Debug, Clone, Copy)]
@@ -53,7 +53,7 @@ impl Output {
     }
 
     /// Sends the output of a child process to stderr if the results are JSON, because it would corrupt them.
-    pub(crate) fn beside_results(self, command: &mut Command) -> anyhow::Result<()> {
+    pub(crate) fn redirect_child_output(self, command: &mut Command) -> anyhow::Result<()> {
         if self.json {
             command.stdout(io::stderr().as_fd().try_clone_to_owned().context("share stderr")?);
         }
@@ -64,7 +64,7 @@ impl Output {
     #[expect(clippy::unused_self, reason = "only the holder of an Output prints")]
     pub(crate) fn raw(self, bytes: &[u8]) -> anyhow::Result<()> {
         let mut out = io::stdout().lock();
-        done(out.write_all(bytes).and_then(|()| out.flush()))
+        check_write(out.write_all(bytes).and_then(|()| out.flush()))
     }
 
     /// Prints one line of text.
@@ -121,19 +121,19 @@ impl Output {
 
     /// Prints what the program is waiting for. Only at a terminal.
     pub(crate) fn waiting(self, text: &str) {
-        if self.is_watched() {
+        if self.is_terminal() {
             self.note(text);
         }
     }
 
     /// Returns whether stderr is a terminal.
-    pub(crate) fn is_watched(self) -> bool {
+    pub(crate) fn is_terminal(self) -> bool {
         !self.json && io::stderr().is_terminal()
     }
 
     /// Prints a question to stderr, and the caller reads the reply. Control characters are escaped.
     #[expect(clippy::unused_self, reason = "only the holder of an Output prints")]
-    pub(crate) fn ask(self, question: &str) -> anyhow::Result<()> {
+    pub(crate) fn prompt(self, question: &str) -> anyhow::Result<()> {
         let mut err = io::stderr();
         write!(err, "{}", escape_text(question.as_bytes())).and_then(|()| err.flush()).context("ask on stderr")
     }
@@ -165,13 +165,13 @@ impl Output {
     }
 
     /// Returns a spinner with this text, which is visible until it is dropped or finished. Hidden unless stderr is a terminal.
-    pub(crate) fn busy(self, text: String) -> ProgressBar {
-        if !self.is_watched() {
+    pub(crate) fn spinner(self, text: String) -> ProgressBar {
+        if !self.is_terminal() {
             return ProgressBar::hidden();
         }
         let style = ProgressStyle::with_template("{spinner} {msg} {elapsed}");
         let spinner = ProgressBar::new_spinner().with_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
-        spinner.enable_steady_tick(TICK);
+        spinner.enable_steady_tick(SPINNER_INTERVAL);
         spinner.with_message(text).with_finish(ProgressFinish::AndClear)
     }
 
@@ -201,16 +201,16 @@ fn error_prefix(program: Option<OsString>) -> String {
     name.filter(|name| name.starts_with("scripts/")).unwrap_or_else(|| "Error".to_owned())
 }
 
-fn done(written: io::Result<()>) -> anyhow::Result<()> {
+fn check_write(written: io::Result<()>) -> anyhow::Result<()> {
     match written {
         Ok(()) => Ok(()),
-        Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(ReaderGone.into()),
+        Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(StdoutClosed.into()),
         Err(e) => Err(e).context("write to stdout"),
     }
 }
 
 /// The layout of tables. There is one per process, because there is one stdout.
-static LOOK: OnceLock<TableLayout> = OnceLock::new();
+static TABLE_LAYOUT: OnceLock<TableLayout> = OnceLock::new();
 
 /// The layout of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -232,15 +232,15 @@ impl TableLayout {
         }
     }
 
-    fn now() -> Self {
-        *LOOK.get_or_init(|| Self::of_stdout(false))
+    fn current() -> Self {
+        *TABLE_LAYOUT.get_or_init(|| Self::of_stdout(false))
     }
 }
 
 /// Makes tables show all columns, however narrow the terminal is. Must be called before the first table is printed.
 pub(crate) fn show_all_columns() {
     // A second call sets the same value.
-    let _ = LOOK.set(TableLayout::of_stdout(true));
+    let _ = TABLE_LAYOUT.set(TableLayout::of_stdout(true));
 }
 
 /// A text in a table or beside the name of a field. Clients choose many of these texts, so they are escaped when they are printed.
@@ -275,16 +275,16 @@ impl ToCell for Cell {
 }
 
 /// Shows a value as the word that it has in the API, such as `learner`.
-pub(crate) struct Word<T>(pub(crate) T);
+pub(crate) struct ApiName<T>(pub(crate) T);
 
-impl<T: Serialize> fmt::Display for Word<T> {
+impl<T: Serialize> fmt::Display for ApiName<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.serialize(f)
     }
 }
 
 /// Returns a cell that marks a problem.
-pub(crate) fn alarming(text: impl Into<String>) -> Cell {
+pub(crate) fn problem_cell(text: impl Into<String>) -> Cell {
     Cell { text: text.into(), is_problem: true }
 }
 
@@ -295,19 +295,19 @@ pub(crate) fn row(cells: &[&dyn ToCell]) -> Vec<Cell> {
 
 /// Formats rows under a header, in plain columns. On a narrow terminal, long cells are broken into lines.
 pub(crate) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<Cell>>) -> String {
-    table_cut(header, &[], rows)
+    fitted_table(header, &[], rows)
 }
 
 /// Formats a table, and omits columns that do not fit into the terminal. `dispensable` names them, the least important first.
-pub(crate) fn table_cut(header: &[&str], dispensable: &[&str], rows: impl IntoIterator<Item = Vec<Cell>>) -> String {
-    render(header, dispensable, rows, TableLayout::now())
+pub(crate) fn fitted_table(header: &[&str], dispensable: &[&str], rows: impl IntoIterator<Item = Vec<Cell>>) -> String {
+    render(header, dispensable, rows, TableLayout::current())
 }
 
 fn render(
     header: &[&str],
     dispensable: &[&str],
     rows: impl IntoIterator<Item = Vec<Cell>>,
-    look: TableLayout,
+    layout: TableLayout,
 ) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -321,12 +321,12 @@ fn render(
     let longest = longest_words(header, &rows);
     table.add_rows(rows);
     table.column_iter_mut().for_each(|column| {
-        column.set_padding((0, GAP));
+        column.set_padding((0, COLUMN_GAP));
     });
-    if let Some(width) = look.width {
+    if let Some(width) = layout.width {
         let mut widths = table.column_max_content_widths();
         for name in dispensable {
-            if widths.iter().map(|content| content + GAP).sum::<u16>() <= width + GAP {
+            if widths.iter().map(|content| content + COLUMN_GAP).sum::<u16>() <= width + COLUMN_GAP {
                 break;
             }
             let Some(at) = header.iter().position(|column| column == name) else { continue };
@@ -336,13 +336,13 @@ fn render(
             }
         }
         for column in table.column_iter_mut().filter(|column| !column.is_hidden()) {
-            let least = longest[column.index] + GAP;
+            let least = longest[column.index] + COLUMN_GAP;
             column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(least)));
         }
         // The gap after the last column may exceed the terminal's width.
-        table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width + GAP);
+        table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width + COLUMN_GAP);
     }
-    if look.has_colour {
+    if layout.has_colour {
         table.enforce_styling();
     } else {
         table.force_no_tty();
@@ -388,7 +388,7 @@ pub(crate) fn counted(n: u64, what: &str) -> String {
 /// Formats `name: value` lines with aligned values. Further lines of a value are indented, so that none of them looks like another field.
 pub(crate) fn fields<V: ToCell>(pairs: &[(&str, V)]) -> String {
     let width = pairs.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-    let has_colour = TableLayout::now().has_colour;
+    let has_colour = TableLayout::current().has_colour;
     let line = |(name, value): &(&str, V)| {
         let Cell { text, is_problem } = value.cell();
         let text = escape_text(text.as_bytes()).replace('\n', &format!("\n{:width$}  ", ""));
@@ -405,9 +405,9 @@ mod tests {
 
     const HEADER: [&str; 4] = ["NODE", "STATE", "RPC", "HTTP"];
 
-    fn shown(width: Option<u16>) -> String {
+    fn render_at_width(width: Option<u16>) -> String {
         let row = |name: &str, state: Cell| row(&[&name, &state, &"10.0.0.1:8300", &"http://10.0.0.1:8500"]);
-        let rows = [row("n1", Cell::new("alive")), row("n2", alarming("down"))];
+        let rows = [row("n1", Cell::new("alive")), row("n2", problem_cell("down"))];
         render(&HEADER, &["HTTP", "RPC"], rows, TableLayout { width, has_colour: false })
     }
 
@@ -431,10 +431,13 @@ mod tests {
                    n1    alive  10.0.0.1:8300  http://10.0.0.1:8500\n\
                    n2    down   10.0.0.1:8300  http://10.0.0.1:8500";
         for width in [None, Some(200), Some(48)] {
-            assert_eq!(shown(width), all, "{width:?}");
+            assert_eq!(render_at_width(width), all, "{width:?}");
         }
-        assert_eq!(shown(Some(47)), "NODE  STATE  RPC\nn1    alive  10.0.0.1:8300\nn2    down   10.0.0.1:8300");
-        assert_eq!(shown(Some(20)), "NODE  STATE\nn1    alive\nn2    down");
+        assert_eq!(
+            render_at_width(Some(47)),
+            "NODE  STATE  RPC\nn1    alive  10.0.0.1:8300\nn2    down   10.0.0.1:8300"
+        );
+        assert_eq!(render_at_width(Some(20)), "NODE  STATE\nn1    alive\nn2    down");
     }
 
     #[test]
@@ -447,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_comes_with_its_distance() {
+    fn a_time_is_shown_with_its_age() {
         let now_ms = 1_800_000_000_000;
         let shown = |ms| with_age(&rfc3339(ms), now_ms).split_once(' ').map(|(_time, age)| age.to_owned());
         let table = [(180_000, "(3 minutes ago)"), (0, "(0 seconds ago)"), (3 * 24 * 3_600_000, "(3 days ago)")];
@@ -460,7 +463,7 @@ mod tests {
 
     #[test]
     fn only_problems_are_coloured_and_only_on_a_terminal() {
-        let rows = || [vec![Cell::new("alive")], vec![alarming("down")]];
+        let rows = || [vec![Cell::new("alive")], vec![problem_cell("down")]];
         let of = |has_colour| render(&["STATE"], &[], rows(), TableLayout { width: None, has_colour });
         assert_eq!(of(false), "STATE\nalive\ndown");
         let coloured = of(true);

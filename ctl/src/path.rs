@@ -4,9 +4,9 @@ use konsul_api::kv::LITERAL;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
 
 /// The characters of a path that are not encoded: RFC 3986's unreserved ones, and the slash.
-const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
+const PATH_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 /// The characters of a query value that are not encoded.
-const VALUE: &AsciiSet = &PATH.add(b'/');
+const QUERY_ENCODE_SET: &AsciiSet = &PATH_ENCODE_SET.add(b'/');
 
 /// A path with its query string.
 #[derive(Debug, Clone)]
@@ -29,14 +29,14 @@ impl Path {
     }
 
     fn of_key(before: &str, key: &[u8]) -> Self {
-        let is_plain = key.iter().all(|byte| (b' '..=b'~').contains(byte)) && cleaned(key).is_none();
-        let set = if is_plain { PATH } else { VALUE };
+        let is_plain = key.iter().all(|byte| (b' '..=b'~').contains(byte)) && normalized(key).is_none();
+        let set = if is_plain { PATH_ENCODE_SET } else { QUERY_ENCODE_SET };
         Self::new(&format!("{before}{}", percent_encode(key, set))).flag(LITERAL, !is_plain)
     }
 
     /// Returns the path of a named object, below a path of the API.
     pub(crate) fn below(path: &str, name: &str) -> Self {
-        Self::new(&format!("{path}{}", utf8_percent_encode(name, VALUE)))
+        Self::new(&format!("{path}{}", utf8_percent_encode(name, QUERY_ENCODE_SET)))
     }
 
     /// Adds a parameter without a value, if `present` is true.
@@ -83,7 +83,7 @@ impl Path {
         self.0.push_str(name);
         if let Some(value) = value {
             self.0.push('=');
-            self.0.extend(percent_encode(value, VALUE));
+            self.0.extend(percent_encode(value, QUERY_ENCODE_SET));
         }
         self
     }
@@ -96,7 +96,7 @@ impl<T: AsRef<str>> From<T> for Path {
 }
 
 /// Returns a key without empty, `.` and `..` segments, which clients of Consul remove. Returns `None` if it has none of them.
-pub(crate) fn cleaned(key: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn normalized(key: &[u8]) -> Option<Vec<u8>> {
     let mut segments: Vec<&[u8]> = Vec::new();
     let last = key.split(|byte| *byte == b'/').count() - 1;
     for (n, segment) in key.split(|byte| *byte == b'/').enumerate() {
@@ -115,10 +115,10 @@ pub(crate) fn cleaned(key: &[u8]) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Path, cleaned};
+    use super::{Path, normalized};
 
     #[test]
-    fn keys_and_values_are_encoded_so_that_nothing_is_read_twice() {
+    fn keys_and_query_values_are_percent_encoded() {
         let path = Path::kv("a b/ü?#%2F+&").flag("recurse", true).flag("stale", false).with("separator", "/&");
         assert_eq!(path.as_str(), "/v1/kv/a%20b%2F%C3%BC%3F%23%252F%2B%26?literal&recurse&separator=%2F%26");
         assert_eq!(path.without_query(), "/v1/kv/a%20b%2F%C3%BC%3F%23%252F%2B%26");
@@ -144,7 +144,7 @@ mod tests {
         ];
         for (key, path, clean) in table {
             assert_eq!(Path::kv(key).as_str(), format!("/v1/kv/{path}"));
-            assert_eq!(cleaned(key).as_deref(), clean, "{path}");
+            assert_eq!(normalized(key).as_deref(), clean, "{path}");
         }
     }
 }

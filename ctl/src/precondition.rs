@@ -2,7 +2,7 @@
 
 use crate::{
     context::Context,
-    exit::{Exit, Stopped, unmet},
+    exit::{Exit, ExitError, unmet},
 };
 use konsul_api::cluster::ClusterStatus;
 use nix::unistd::{User, geteuid};
@@ -26,7 +26,7 @@ pub(crate) fn readable(file: &Path, remedy: &str) -> anyhow::Result<()> {
 }
 
 /// Checks that the directory is writable and has enough free space. `option` is the option that names the directory.
-pub(crate) fn room(dir: &Path, mib: u64, option: &str) -> anyhow::Result<()> {
+pub(crate) fn free_space(dir: &Path, mib: u64, option: &str) -> anyhow::Result<()> {
     let shown = dir.display();
     if !dir.is_dir() {
         return Err(unmet(format!("{shown} is not a directory; create it, or use another one with {option}")));
@@ -57,13 +57,13 @@ pub(crate) fn program(name: &str, package: &str, purpose: &str) -> anyhow::Resul
 
 /// Checks that a server answers, and that its cluster has a leader.
 pub(crate) async fn cluster(context: &Context) -> anyhow::Result<ClusterStatus> {
-    let answer = context.client.get("/v1/cluster/status").await;
-    let status: ClusterStatus = answer.map_err(|error| no_server(&error.to_string()))?;
+    let response = context.client.get("/v1/cluster/status").await;
+    let status: ClusterStatus = response.map_err(|error| no_server_error(&error.to_string()))?;
     has_leader(&status)?;
     Ok(status)
 }
 
-pub(crate) fn no_server(why: &str) -> anyhow::Error {
+pub(crate) fn no_server_error(why: &str) -> anyhow::Error {
     unmet(format!("no server answers: {why}; specify one with --server"))
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn has_leader(status: &ClusterStatus) -> anyhow::Result<()> {
     }
     if !status.has_quorum {
         let text = "the cluster has no leader, so it accepts no writes; see runbooks/no-leader.md";
-        return Err(Stopped::because(Exit::Leaderless, text));
+        return Err(ExitError::with_code(Exit::Leaderless, text));
     }
     Ok(())
 }
@@ -89,10 +89,11 @@ mod tests {
         let text = |unmet: anyhow::Result<()>| unmet.expect_err("it is not met").to_string();
         let missing = dir.path().join("none");
         assert!(
-            text(room(&missing, 0, "--to")).ends_with("is not a directory; create it, or use another one with --to")
+            text(free_space(&missing, 0, "--to"))
+                .ends_with("is not a directory; create it, or use another one with --to")
         );
-        assert!(text(room(dir.path(), u64::MAX, "--to")).contains("MiB are free in"));
-        room(dir.path(), 0, "--to").expect("there is room");
+        assert!(text(free_space(dir.path(), u64::MAX, "--to")).contains("MiB are free in"));
+        free_space(dir.path(), 0, "--to").expect("there is room");
         assert!(text(readable(&missing, "name another")).ends_with("run this as its owner, or name another"));
         assert!(text(program("no-such-program", "package", "does it")).ends_with("apt-get install package"));
         program("sh", "dash", "runs commands").expect("every host has it");

@@ -24,7 +24,7 @@ pub(crate) fn is_confirmed(question: &str, refusal: &str, output: Output) -> any
 
 /// Reads one line from the terminal.
 pub(crate) fn line(question: &str, output: Output) -> anyhow::Result<String> {
-    output.ask(question)?;
+    output.prompt(question)?;
     let mut reply = String::new();
     io::stdin().read_line(&mut reply).context("read the reply from the terminal")?;
     Ok(reply)

@@ -128,11 +128,11 @@ pub(crate) fn host_name() -> String {
 }
 
 /// Returns the servers that the environment names, otherwise that of this host.
-pub(crate) fn usual() -> anyhow::Result<(Vec<Server>, Source)> {
+pub(crate) fn default_servers() -> anyhow::Result<(Vec<Server>, Source)> {
     // Consul's own variable is read second. A host that is set up for Consul's clients needs no other setting.
     if let Some((variable, addresses)) = tls::variable(&["KONSUL_HTTP_ADDR", "CONSUL_HTTP_ADDR"]) {
         // Consul's clients use `https://` for such an address if another variable enables TLS.
-        let is_tls = variable == "CONSUL_HTTP_ADDR" && tls::is_usual();
+        let is_tls = variable == "CONSUL_HTTP_ADDR" && tls::is_default();
         let server = |address: &str| match address.contains("://") {
             false if is_tls => format!("https://{address}").parse(),
             _ => address.parse(),
@@ -170,7 +170,7 @@ impl FromStr for Server {
             Some(_) => return Err(wrong()),
         };
         let rest = rest.trim_end_matches('/');
-        let (host, port) = split(rest).ok_or_else(wrong)?;
+        let (host, port) = split_host_port(rest).ok_or_else(wrong)?;
         let port = port.map_or(Ok(if tls { TLS_PORT } else { PORT }), |p| p.parse().map_err(|_| wrong()))?;
         if host.is_empty() || host.contains(['/', '?', '#', '@', ' ']) {
             return Err(wrong());
@@ -180,7 +180,7 @@ impl FromStr for Server {
 }
 
 /// Splits an authority into the host and an optional port.
-fn split(authority: &str) -> Option<(&str, Option<&str>)> {
+fn split_host_port(authority: &str) -> Option<(&str, Option<&str>)> {
     if let Some(rest) = authority.strip_prefix('[') {
         let (host, after) = rest.split_once(']')?;
         return match after.strip_prefix(':') {

@@ -18,7 +18,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 /// Created for the first server whose address begins with `https`.
 static CONFIG: OnceLock<Result<Arc<ClientConfig>, String>> = OnceLock::new();
 /// Set if all servers are processes on this host.
-static OWN_HOST: OnceLock<Option<Identity>> = OnceLock::new();
+static LOCAL_ONLY_IDENTITY: OnceLock<Option<Identity>> = OnceLock::new();
 
 /// The files of a certificate for clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,8 +29,8 @@ pub(crate) struct Identity {
 
 /// Declares that no connection of this process leaves the host. They then need no more proof than those without TLS, so the certificate
 /// of a server need not have its local address. `identity` applies unless the environment names another one.
-pub(crate) fn only_to_own_host(identity: Option<Identity>) {
-    OWN_HOST.get_or_init(|| identity);
+pub(crate) fn set_local_only(identity: Option<Identity>) {
+    LOCAL_ONLY_IDENTITY.get_or_init(|| identity);
 }
 
 /// Returns the first of these variables that is set and not empty.
@@ -39,7 +39,7 @@ pub(crate) fn variable(names: &[&'static str]) -> Option<(&'static str, String)>
 }
 
 /// Returns whether addresses without a scheme mean `https`.
-pub(crate) fn is_usual() -> bool {
+pub(crate) fn is_default() -> bool {
     variable(&["CONSUL_HTTP_SSL"]).is_some_and(|(_, value)| is_true(&value))
 }
 
@@ -65,7 +65,7 @@ pub(crate) async fn needs_certificate(address: std::net::SocketAddr) -> anyhow::
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     const RESPONSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(Unverified(provider())));
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider())));
     let connector = TlsConnector::from(Arc::new(builder.with_no_client_auth()));
     let stream = TcpStream::connect(address).await?;
     // With TLS 1.3, the refusal arrives after the handshake.
@@ -79,7 +79,7 @@ pub(crate) async fn needs_certificate(address: std::net::SocketAddr) -> anyhow::
 
 /// Returns the configuration for servers that do not belong to the cluster, such as object stores. It trusts the CAs of this host,
 /// whatever the environment says about the cluster.
-pub(crate) fn of_other_servers() -> Result<Arc<ClientConfig>, String> {
+pub(crate) fn external_config() -> Result<Arc<ClientConfig>, String> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if roots.is_empty() {
@@ -104,8 +104,8 @@ fn config() -> Result<ClientConfig, String> {
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(|error| error.to_string())?;
     let is_waived = variable(&["CONSUL_HTTP_SSL_VERIFY"]).is_some_and(|(_, value)| !is_true(&value));
-    let builder = if is_waived || OWN_HOST.get().is_some() {
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(Unverified(provider)))
+    let builder = if is_waived || LOCAL_ONLY_IDENTITY.get().is_some() {
+        builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
     } else {
         builder.with_root_certificates(roots()?)
     };
@@ -113,7 +113,7 @@ fn config() -> Result<ClientConfig, String> {
     let ((of_cert, cert), (of_key, key)) = match (
         file(&["KONSUL_CLIENT_CERT", "CONSUL_CLIENT_CERT"]),
         file(&["KONSUL_CLIENT_KEY", "CONSUL_CLIENT_KEY"]),
-        OWN_HOST.get().cloned().flatten(),
+        LOCAL_ONLY_IDENTITY.get().cloned().flatten(),
     ) {
         (Some(cert), Some(key), _) => (cert, key),
         (None, None, Some(Identity { cert, key })) => (("cert_file", cert), ("key_file", key)),
@@ -164,9 +164,9 @@ fn certificates(variable: &str, path: &Path) -> Result<Vec<CertificateDer<'stati
 
 /// Accepts every certificate of a server, for `CONSUL_HTTP_SSL_VERIFY=false` and on the own host.
 #[derive(Debug)]
-struct Unverified(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Unverified {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

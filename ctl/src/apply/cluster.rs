@@ -1,14 +1,14 @@
 //! Reads the keys of the cluster, and applies the steps of a plan.
 
 use super::{
-    directory::{Folder, LeftOut},
+    directory::{Directory, LeftOutFile},
     permissions,
     plan::{Entries, Step},
 };
 use crate::{
     client::{ApiRequest, ClientError},
     context::Context,
-    keys::writes::{WRITTEN_MAX, Write, batches, send},
+    keys::writes::{BATCH_WRITES_MAX, Write, batches, send},
     path::Path,
 };
 use anyhow::bail;
@@ -22,31 +22,39 @@ use konsul_api::{
 use std::collections::HashMap;
 
 /// Maximum number of permissions in one request.
-const QUESTIONS_MAX: usize = 512;
+const PERMISSIONS_PER_REQUEST_MAX: usize = 512;
 /// Maximum number of differences of which the authors are shown.
 const AUTHORS_MAX: usize = 100;
 
 /// Reads the keys that the directory covers. Fails if the client may not read one that has a file. Other keys that it may not read, such as
 /// secrets, are in no plan, so they are never changed.
-pub(crate) async fn read(folder: &Folder, context: &Context) -> anyhow::Result<Entries> {
+pub(crate) async fn read_entries(directory: &Directory, context: &Context) -> anyhow::Result<Entries> {
     let mut entries = Entries::new();
-    let prefixes = folder.scope.prefixes().iter().map(|prefix| Path::kv(prefix).flag("recurse", true));
-    for path in prefixes.chain(folder.single_keys().map(Path::kv)) {
+    let prefixes = directory.scope.prefixes().iter().map(|prefix| Path::kv(prefix).flag("recurse", true));
+    for path in prefixes.chain(directory.unscoped_keys().map(Path::kv)) {
         let listed: Vec<KvEntry> = context.client.list(path).await?;
         entries.extend(listed.into_iter().map(|entry| (entry.name().to_vec(), entry)));
     }
-    if context.client.was_shortened() {
-        let unseen = folder.keys.keys().filter(|key| !entries.contains_key(*key));
-        require(&unseen.map(|key| right("key", "read", key)).collect::<Vec<_>>(), context).await?;
+    if context.client.was_acl_filtered() {
+        let unseen = directory.keys.keys().filter(|key| !entries.contains_key(*key));
+        require_permissions(&unseen.map(|key| permission("key", "read", key)).collect::<Vec<_>>(), context).await?;
     }
     Ok(entries)
 }
 
-/// Returns the files that count as differences, but are not written. `entries`: the result of [`read`].
-pub(crate) async fn left_out(folder: &Folder, entries: &Entries, context: &Context) -> anyhow::Result<Vec<LeftOut>> {
+/// Returns the files that count as differences, but are not written. `entries`: the result of [`read_entries`].
+pub(crate) async fn left_out_files(
+    directory: &Directory,
+    entries: &Entries,
+    context: &Context,
+) -> anyhow::Result<Vec<LeftOutFile>> {
     let mut outside = Entries::new();
     // A directory of 0.3.0 has no manifest, and its stray files may be the only ones of their prefix.
-    for key in folder.literal_names.keys().filter(|key| !folder.has_manifest && folder.scope.owner(key).is_none()) {
+    for key in directory
+        .literal_names
+        .keys()
+        .filter(|key| !directory.has_manifest && directory.scope.owning_prefix(key).is_none())
+    {
         let listed: Result<Vec<KvEntry>, ClientError> = context.client.list(Path::kv(key).flag("recurse", true)).await;
         match listed {
             Ok(listed) => outside.extend(listed.into_iter().map(|entry| (entry.name().to_vec(), entry))),
@@ -54,12 +62,12 @@ pub(crate) async fn left_out(folder: &Folder, entries: &Entries, context: &Conte
             Err(error) => return Err(error.into()),
         }
     }
-    let strays = entries.iter().chain(&outside).filter_map(|(key, entry)| folder.differing_stray(key, &entry.value));
-    Ok(folder.left_out.iter().cloned().chain(strays).collect())
+    let strays = entries.iter().chain(&outside).filter_map(|(key, entry)| directory.differing_stray(key, &entry.value));
+    Ok(directory.left_out.iter().cloned().chain(strays).collect())
 }
 
 /// Returns who made the first of these differences: the change that wrote or deleted each key, as far as the history has it.
-pub(crate) async fn changes(steps: &[Step], context: &Context) -> anyhow::Result<HashMap<Vec<u8>, KeyChange>> {
+pub(crate) async fn last_changes(steps: &[Step], context: &Context) -> anyhow::Result<HashMap<Vec<u8>, KeyChange>> {
     let keys = steps.iter().filter_map(|step| Some((step.key()?, step.index() > 0)));
     let newest = keys.take(AUTHORS_MAX).map(async |(key, exists)| {
         let history: History = context.client.get(Path::history(key)).await?;
@@ -71,29 +79,29 @@ pub(crate) async fn changes(steps: &[Step], context: &Context) -> anyhow::Result
 }
 
 /// Fails if the client lacks a permission for one of these steps, before the first of them is applied.
-pub(crate) async fn check_rights(steps: &[Step], context: &Context) -> anyhow::Result<()> {
+pub(crate) async fn check_permissions(steps: &[Step], context: &Context) -> anyhow::Result<()> {
     // Otherwise, the server refuses nothing for lack of a permission.
     if context.client.get::<ModeResponse>("/v1/acl/mode").await?.mode != Mode::On {
         return Ok(());
     }
-    let question = |step: &Step| match step.key() {
-        Some(key) => right("key", "write", key),
-        None => right("acl", "write", b""),
+    let needed_for = |step: &Step| match step.key() {
+        Some(key) => permission("key", "write", key),
+        None => permission("acl", "write", b""),
     };
-    require(&steps.iter().map(question).collect::<Vec<_>>(), context).await
+    require_permissions(&steps.iter().map(needed_for).collect::<Vec<_>>(), context).await
 }
 
-fn right(resource: &str, access: &str, name: &[u8]) -> Authorization {
+fn permission(resource: &str, access: &str, name: &[u8]) -> Authorization {
     let segment = String::from_utf8_lossy(name).into_owned();
     Authorization { resource: resource.to_owned(), access: access.to_owned(), segment, allow: false }
 }
 
 /// Fails if the client lacks one of these permissions.
-async fn require(rights: &[Authorization], context: &Context) -> anyhow::Result<()> {
-    for questions in rights.chunks(QUESTIONS_MAX) {
-        let request = ApiRequest::post("/v1/internal/acl/authorize").json(&questions)?;
-        let answers: Vec<Authorization> = context.client.json(&request).await?;
-        if let Some(missing) = answers.iter().find(|answer| !answer.allow) {
+async fn require_permissions(permissions: &[Authorization], context: &Context) -> anyhow::Result<()> {
+    for chunk in permissions.chunks(PERMISSIONS_PER_REQUEST_MAX) {
+        let request = ApiRequest::post("/v1/internal/acl/authorize").json(&chunk)?;
+        let decisions: Vec<Authorization> = context.client.json(&request).await?;
+        if let Some(missing) = decisions.iter().find(|decision| !decision.allow) {
             let name = text::escape_name(missing.segment.as_bytes());
             bail!("the token lacks the permission {}:{} {name}", missing.resource, missing.access);
         }
@@ -102,12 +110,12 @@ async fn require(rights: &[Authorization], context: &Context) -> anyhow::Result<
 }
 
 /// Applies all steps, and counts them. Returns `false` if something was changed since it was read. The steps before it are applied then.
-pub(crate) async fn write(steps: Vec<Step>, made: &mut usize, context: &Context) -> anyhow::Result<bool> {
+pub(crate) async fn apply_steps(steps: Vec<Step>, made: &mut usize, context: &Context) -> anyhow::Result<bool> {
     let mut puts = Vec::new();
     let mut deletions = Vec::new();
     for step in steps {
         let is_written = match step {
-            Step::Rights { subject: (kind, _), before, wanted } => {
+            Step::Acl { subject: (kind, _), before, wanted } => {
                 permissions::write(kind, before, &wanted.body, context).await?
             }
             Step::Put { key, before, value } => {
@@ -126,8 +134,8 @@ pub(crate) async fn write(steps: Vec<Step>, made: &mut usize, context: &Context)
         *made += 1;
     }
     // A server that cannot check sizes in advance refuses the largest value before any key is written.
-    puts.sort_by_key(|write| std::cmp::Reverse(write.weight()));
-    for batch in batches(puts.into_iter().chain(deletions).map(Ok), WRITTEN_MAX) {
+    puts.sort_by_key(|write| std::cmp::Reverse(write.size_bytes()));
+    for batch in batches(puts.into_iter().chain(deletions).map(Ok), BATCH_WRITES_MAX) {
         let batch = batch?;
         let count = batch.len();
         if send(batch, true, context).await? < count {

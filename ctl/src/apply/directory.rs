@@ -14,11 +14,11 @@ use std::{
 };
 
 /// The file below `kv` with the keys that cannot be files.
-pub(crate) const MORE: &str = "more.ndjson";
+pub(crate) const EXTRA_KEYS_FILE: &str = "more.ndjson";
 /// The highest possible value of `http.value_bytes_max`. A larger file is refused before it is read.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of prefixes that are named as compared.
-const NAMED_MAX: usize = 5;
+const LISTED_PREFIXES_MAX: usize = 5;
 /// Names and endings of files that editors, Git and operating systems leave behind, or that describe a repository. In lower case.
 const STRAY_NAMES: [&str; 7] =
     ["readme", "readme.md", "readme.rst", "readme.txt", "codeowners", "thumbs.db", "desktop.ini"];
@@ -32,32 +32,32 @@ pub(crate) struct Value {
 }
 
 /// The kind of an ACL object, `policy` or `role`, and its name. Policies come first.
-pub(crate) type Subject = (&'static str, String);
+pub(crate) type AclName = (&'static str, String);
 
 /// The file of a policy or a role.
 #[derive(Debug, Clone)]
-pub(crate) struct RightsFile {
+pub(crate) struct AclFile {
     pub(crate) path: PathBuf,
     pub(crate) text: String,
 }
 
 /// A file that is meant for the cluster, but cannot be compared with it. It counts as a difference.
 #[derive(Debug, Clone)]
-pub(crate) struct LeftOut {
+pub(crate) struct LeftOutFile {
     pub(crate) path: PathBuf,
     pub(crate) why: &'static str,
 }
 
 /// The content of a directory.
 #[derive(Debug, Default)]
-pub(crate) struct Folder {
+pub(crate) struct Directory {
     /// The prefixes in its manifest. Without one, the topmost directories that contain a key.
     pub(crate) scope: Scope,
     pub(crate) keys: BTreeMap<Vec<u8>, Value>,
-    pub(crate) rights: BTreeMap<Subject, RightsFile>,
+    pub(crate) acl_files: BTreeMap<AclName, AclFile>,
     /// Files that stand for nothing.
-    pub(crate) strays: Vec<PathBuf>,
-    pub(crate) left_out: Vec<LeftOut>,
+    pub(crate) stray_files: Vec<PathBuf>,
+    pub(crate) left_out: Vec<LeftOutFile>,
     /// The keys and prefixes for which stray files and links could stand.
     pub(crate) skipped_keys: HashSet<Vec<u8>>,
     /// The stray files and directories that are keys with `--literal`, as they were in 0.3.0, by key.
@@ -69,13 +69,13 @@ pub(crate) struct Folder {
 }
 
 /// A regular file or a directory.
-struct Found {
+struct DirItem {
     path: PathBuf,
     name: String,
-    is_folder: bool,
+    is_dir: bool,
 }
 
-impl Folder {
+impl Directory {
     pub(crate) fn read(dir: &Path) -> anyhow::Result<Self> {
         Self::read_as(dir, false)
     }
@@ -85,46 +85,46 @@ impl Folder {
             return Err(usage(format!("the directory {} does not exist", dir.display())));
         }
         let manifest = read_manifest(dir)?;
-        let mut folder = Self { is_literal, has_manifest: manifest.is_some(), ..Self::default() };
+        let mut directory = Self { is_literal, has_manifest: manifest.is_some(), ..Self::default() };
         check_top_names(dir, manifest.is_some())?;
         if let Some(text) = &manifest {
-            folder.scope = Scope::parse(text, dir)?;
+            directory.scope = Scope::parse(text, dir)?;
         }
-        let with_files = folder.read_keys(&dir.join("kv"), "")?;
+        let with_files = directory.read_keys(&dir.join("kv"), "")?;
         if manifest.is_none() {
-            folder.scope = Scope::of(with_files);
+            directory.scope = Scope::from_prefixes(with_files);
         }
-        for Found { path, name, is_folder } in folder.entries(&dir.join("acl"), None)? {
+        for DirItem { path, name, is_dir } in directory.entries(&dir.join("acl"), None)? {
             match name.as_str() {
-                "policies" if is_folder => folder.read_rights(&path, "policy", &[".hcl", ".json"])?,
-                "roles" if is_folder => folder.read_rights(&path, "role", &[".json"])?,
+                "policies" if is_dir => directory.read_acl_files(&path, "policy", &[".hcl", ".json"])?,
+                "roles" if is_dir => directory.read_acl_files(&path, "role", &[".json"])?,
                 _ => bail!("{}: only the directories policies and roles belong here", path.display()),
             }
         }
-        Ok(folder)
+        Ok(directory)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.keys.is_empty() && self.rights.is_empty() && self.scope.prefixes().is_empty()
+        self.keys.is_empty() && self.acl_files.is_empty() && self.scope.prefixes().is_empty()
     }
 
     /// Returns the keys that are below none of the prefixes. Each stands only for itself.
-    pub(crate) fn single_keys(&self) -> impl Iterator<Item = &Vec<u8>> {
-        self.keys.keys().filter(|key| self.scope.owner(key).is_none())
+    pub(crate) fn unscoped_keys(&self) -> impl Iterator<Item = &Vec<u8>> {
+        self.keys.keys().filter(|key| self.scope.owning_prefix(key).is_none())
     }
 
     /// Describes what is compared.
-    pub(crate) fn compared(&self) -> String {
-        let single = self.single_keys().count();
+    pub(crate) fn describe_scope(&self) -> String {
+        let single = self.unscoped_keys().count();
         let shown = |prefix: &String| match prefix.as_bytes() {
             [] => "all keys".to_owned(),
             prefix => text::escape_name(prefix),
         };
-        let mut parts: Vec<String> = self.scope.prefixes().iter().take(NAMED_MAX).map(shown).collect();
+        let mut parts: Vec<String> = self.scope.prefixes().iter().take(LISTED_PREFIXES_MAX).map(shown).collect();
         let others = self.scope.prefixes().len() - parts.len();
         parts.extend((others > 0).then(|| format!("and {others} more")));
         parts.extend((single > 0).then(|| counted(to_u64(single), "single key")));
-        parts.extend((!self.rights.is_empty()).then(|| "policies and roles".to_owned()));
+        parts.extend((!self.acl_files.is_empty()).then(|| "policies and roles".to_owned()));
         parts.join(", ")
     }
 
@@ -136,7 +136,7 @@ impl Folder {
     }
 
     /// Returns the stray file with the name of this key of the cluster, if it has another value. The user may have edited it to change the key.
-    pub(crate) fn differing_stray(&self, key: &[u8], value: &[u8]) -> Option<LeftOut> {
+    pub(crate) fn differing_stray(&self, key: &[u8], value: &[u8]) -> Option<LeftOutFile> {
         let mut ends = (0..=key.len()).filter(|at| key.get(*at).is_none_or(|byte| *byte == b'/'));
         let (mut path, rest) =
             ends.find_map(|end| Some((self.literal_names.get(&key[..end])?.clone(), &key[end..])))?;
@@ -150,23 +150,23 @@ impl Folder {
             }
         }
         let differs = path.is_file() && !read_file(&path).is_ok_and(|content| without_line_end(content) == value);
-        differs.then_some(LeftOut { path, why: "its key has another value, but only --literal writes such a file" })
+        differs.then_some(LeftOutFile { path, why: "its key has another value, but only --literal writes such a file" })
     }
 
     /// Reads the files below `dir`, whose keys begin with `prefix`. Returns the prefixes of the directories with a key in them.
     fn read_keys(&mut self, dir: &Path, prefix: &str) -> anyhow::Result<Vec<String>> {
         let entries = self.entries(dir, Some(prefix))?;
         let mut with_files = Vec::new();
-        if !prefix.is_empty() && entries.iter().any(|found| !found.is_folder) {
+        if !prefix.is_empty() && entries.iter().any(|found| !found.is_dir) {
             with_files.push(prefix.to_owned());
         }
-        for Found { path, name, is_folder } in entries {
-            if is_folder {
+        for DirItem { path, name, is_dir } in entries {
+            if is_dir {
                 with_files.extend(self.read_keys(&path, &format!("{prefix}{name}/"))?);
             } else if name == MANIFEST {
                 // As a key it would protect nothing, and the keys that it ignores would be pruned.
                 bail!("{}: this file belongs beside the directory kv; move it there", path.display());
-            } else if prefix.is_empty() && name == MORE {
+            } else if prefix.is_empty() && name == EXTRA_KEYS_FILE {
                 for (key, value) in read_lines(&path)? {
                     self.add(key, value, &path)?;
                 }
@@ -188,22 +188,22 @@ impl Folder {
             bail!("{}: the directory has the key {} twice", path.display(), String::from_utf8_lossy(&key));
         }
         // Earlier versions wrote the holders of semaphores into the directory.
-        if !self.scope.ignores(&key) && !is_for_locking(&key, value.flags) {
+        if !self.scope.ignores(&key) && !is_lock_key(&key, value.flags) {
             self.keys.insert(key, value);
         }
         Ok(())
     }
 
     /// Reads the policies or roles in `dir`, whose names have one of these endings.
-    fn read_rights(&mut self, dir: &Path, kind: &'static str, endings: &[&str]) -> anyhow::Result<()> {
-        for Found { path, name, is_folder } in self.entries(dir, None)? {
+    fn read_acl_files(&mut self, dir: &Path, kind: &'static str, endings: &[&str]) -> anyhow::Result<()> {
+        for DirItem { path, name, is_dir } in self.entries(dir, None)? {
             let lower = name.to_ascii_lowercase();
             let stem = endings.iter().find_map(|ending| name.get(..lower.strip_suffix(ending)?.len()));
-            let Some(name) = stem.filter(|_| !is_folder) else {
+            let Some(name) = stem.filter(|_| !is_dir) else {
                 bail!("{}: only files like NAME{} belong here", path.display(), endings.join(" or NAME"));
             };
             let text = file::text_file(&path).with_context(|| format!("read {}", path.display()))?;
-            if let Some(other) = self.rights.insert((kind, name.to_owned()), RightsFile { path, text }) {
+            if let Some(other) = self.acl_files.insert((kind, name.to_owned()), AclFile { path, text }) {
                 bail!("{}: the directory has the {kind} {name} twice", other.path.display());
             }
         }
@@ -212,7 +212,7 @@ impl Folder {
 
     /// Returns the files and directories in `dir` that stand for something, in the order of their names. Nothing if it does not exist.
     /// `prefix`: the beginning of their keys, if they stand for keys.
-    fn entries(&mut self, dir: &Path, prefix: Option<&str>) -> anyhow::Result<Vec<Found>> {
+    fn entries(&mut self, dir: &Path, prefix: Option<&str>) -> anyhow::Result<Vec<DirItem>> {
         let read = || -> io::Result<Vec<fs::DirEntry>> { fs::read_dir(dir)?.collect() };
         let mut entries = match read() {
             Ok(entries) => entries,
@@ -225,25 +225,25 @@ impl Folder {
             let path = entry.path();
             let kind = entry.file_type().with_context(|| format!("read {}", path.display()))?;
             let Ok(name) = entry.file_name().into_string() else {
-                bail!("{}: the name is not UTF-8 text; write the key into kv/{MORE}", path.display());
+                bail!("{}: the name is not UTF-8 text; write the key into kv/{EXTRA_KEYS_FILE}", path.display());
             };
             let key = prefix.map(|prefix| format!("{prefix}{name}").into_bytes());
-            if key.as_ref().is_some_and(|key| key != MORE.as_bytes() && self.scope.ignores(key)) {
+            if key.as_ref().is_some_and(|key| key != EXTRA_KEYS_FILE.as_bytes() && self.scope.ignores(key)) {
                 continue;
             }
             let literal_key = key.as_ref().filter(|_| !name.starts_with('.') && (kind.is_file() || kind.is_dir()));
             if is_stray(&name) && !(self.is_literal && literal_key.is_some()) {
                 self.literal_names.extend(literal_key.map(|key| (key.clone(), path.clone())));
-                self.strays.push(path);
+                self.stray_files.push(path);
             } else if kind.is_file() || kind.is_dir() {
-                found.push(Found { path, name, is_folder: kind.is_dir() });
+                found.push(DirItem { path, name, is_dir: kind.is_dir() });
                 continue;
-            } else if key.as_deref() == Some(MORE.as_bytes()) {
+            } else if key.as_deref() == Some(EXTRA_KEYS_FILE.as_bytes()) {
                 // If it were left out, all of its keys would be pruned.
                 bail!("{}: this must be a regular file", path.display());
             } else {
                 // A link in a pull request could copy any file of the CI host into a key.
-                self.left_out.push(LeftOut { path, why: "it is a link or a special file" });
+                self.left_out.push(LeftOutFile { path, why: "it is a link or a special file" });
             }
             self.skipped_keys.extend(key);
         }
@@ -277,7 +277,7 @@ pub(crate) fn is_stray(name: &str) -> bool {
 }
 
 /// Whether a key is part of a lock or a semaphore of Consul's clients. No session holds `.lock`, which lists the holders of a semaphore.
-pub(crate) fn is_for_locking(key: &[u8], flags: u64) -> bool {
+pub(crate) fn is_lock_key(key: &[u8], flags: u64) -> bool {
     const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
     const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
     matches!(flags, LOCK_FLAGS | SEMAPHORE_FLAGS) || key.ends_with(b"/.lock")
@@ -302,8 +302,8 @@ pub(crate) fn read_lines(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, Value)>> {
         let entry: Entry<'_> = serde_json::from_str(line).map_err(invalid)?;
         if entry.value.is_none() {
             // `null` is an empty value, but a misspelt field must not empty the key.
-            let members: BTreeMap<String, serde_json::Value> = serde_json::from_str(line)?;
-            ensure!(members.keys().any(|name| name.eq_ignore_ascii_case("value")), "the member value is missing");
+            let fields: BTreeMap<String, serde_json::Value> = serde_json::from_str(line)?;
+            ensure!(fields.keys().any(|name| name.eq_ignore_ascii_case("value")), "the member value is missing");
         }
         let key = entry.name()?.into_owned();
         ensure!(!key.is_empty(), "the key is empty");
@@ -315,7 +315,7 @@ pub(crate) fn read_lines(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, Value)>> {
 
 /// Returns the value that a file stands for: its bytes, but without the end of an only line, which editors add. Text with a byte order mark
 /// becomes UTF-8 without one.
-pub(crate) fn value_of(content: Vec<u8>) -> Vec<u8> {
+pub(crate) fn file_value(content: Vec<u8>) -> Vec<u8> {
     without_line_end(as_utf8(&content).unwrap_or(content))
 }
 
@@ -342,18 +342,18 @@ fn without_line_end(mut content: Vec<u8>) -> Vec<u8> {
 mod tests {
     use super::{super::scope::MANIFEST, *};
 
-    fn folder_with(files: &[(&str, &str)]) -> anyhow::Result<Folder> {
+    fn directory_with(files: &[(&str, &str)]) -> anyhow::Result<Directory> {
         let dir = tempfile::tempdir().expect("directory");
         for (name, content) in files {
             let path = dir.path().join(name);
             fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
             fs::write(path, content).expect("a file");
         }
-        Folder::read(dir.path())
+        Directory::read(dir.path())
     }
 
-    fn names(folder: &Folder) -> Vec<String> {
-        folder.keys.keys().map(|key| text::escape_name(key)).collect()
+    fn key_names(directory: &Directory) -> Vec<String> {
+        directory.keys.keys().map(|key| text::escape_name(key)).collect()
     }
 
     #[test]
@@ -361,52 +361,53 @@ mod tests {
         for (content, value) in
             [("blue", "blue"), ("blue\n", "blue"), ("blue\r\n", "blue"), ("a\nb\n", "a\nb\n"), ("", ""), ("\n", "")]
         {
-            assert_eq!(value_of(content.as_bytes().to_vec()), value.as_bytes(), "{content:?}");
+            assert_eq!(file_value(content.as_bytes().to_vec()), value.as_bytes(), "{content:?}");
         }
     }
 
     #[test]
-    fn a_file_from_windows_has_the_value_that_its_author_sees() {
+    fn windows_text_files_are_converted() {
         for content in [&b"\xef\xbb\xbfred\r\n"[..], b"\xff\xfer\0e\0d\0\r\0\n\0", b"\xfe\xff\0r\0e\0d"] {
-            assert_eq!(value_of(content.to_vec()), b"red", "{content:x?}");
+            assert_eq!(file_value(content.to_vec()), b"red", "{content:x?}");
         }
         for binary in [&b"\xff\xfe\x01\0\0\0"[..], b"\xff\xfe\x3d\xd8", b"r\0e\0"] {
-            assert_eq!(value_of(binary.to_vec()), binary);
+            assert_eq!(file_value(binary.to_vec()), binary);
         }
     }
 
     #[test]
-    fn lines_may_have_a_byte_order_mark_and_an_empty_value_but_not_lack_one() {
+    fn ndjson_may_have_a_bom_and_empty_values_but_no_missing_value() {
         let lines = "\u{feff}{\"key\":\"a/\",\"value\":null,\"flags\":0}\r\n\r\n";
-        assert_eq!(names(&folder_with(&[("kv/more.ndjson", lines)]).expect("read")), ["a/"]);
-        let error = folder_with(&[("kv/more.ndjson", "\n{\"key\":\"a\",\"valeu\":\"eA==\"}")]).expect_err("misspelt");
+        assert_eq!(key_names(&directory_with(&[("kv/more.ndjson", lines)]).expect("read")), ["a/"]);
+        let error =
+            directory_with(&[("kv/more.ndjson", "\n{\"key\":\"a\",\"valeu\":\"eA==\"}")]).expect_err("misspelt");
         assert!(format!("{error:#}").ends_with("line 2: the member value is missing"), "{error:#}");
     }
 
     #[test]
-    fn without_a_manifest_a_folder_owns_its_topmost_folders_with_keys() {
+    fn without_a_manifest_the_scope_is_the_topmost_prefixes_with_keys() {
         let keys = ["kv/top", "kv/team/a/x", "kv/team/a/deep/y", "kv/team/b/z/w"];
         let strays = ["kv/.git/config", "kv/team/README.md", "kv/team/b/Thumbs.db", "kv/team/a/x~", "kv/team/x.orig"];
-        let of_rights = ["acl/README.md", "acl/policies/web.hcl~", "acl/policies/web.JSON"];
-        let files: Vec<_> = keys.into_iter().chain(strays).chain(of_rights).map(|name| (name, "1\n")).collect();
-        let read = folder_with(&files).expect("read");
+        let of_permissions = ["acl/README.md", "acl/policies/web.hcl~", "acl/policies/web.JSON"];
+        let files: Vec<_> = keys.into_iter().chain(strays).chain(of_permissions).map(|name| (name, "1\n")).collect();
+        let read = directory_with(&files).expect("read");
         assert_eq!(read.scope.prefixes(), ["team/a/", "team/b/z/"]);
-        assert_eq!((read.keys.len(), read.strays.len(), read.rights.len()), (4, 7, 1));
+        assert_eq!((read.keys.len(), read.stray_files.len(), read.acl_files.len()), (4, 7, 1));
         assert!(read.skips(b".git") && read.skips(b".git/x") && !read.skips(b".github") && !read.skips(b"team/a/x"));
     }
 
     #[test]
     fn a_manifest_among_the_keys_is_refused() {
-        let error = folder_with(&[("kv/konsul-apply.toml", "ignore = ['a']")]).expect_err("misplaced");
+        let error = directory_with(&[("kv/konsul-apply.toml", "ignore = ['a']")]).expect_err("misplaced");
         assert!(error.to_string().contains("belongs beside the directory kv"), "{error:#}");
     }
 
     #[test]
-    fn with_a_manifest_no_file_changes_what_a_folder_owns() {
+    fn with_a_manifest_no_file_changes_the_scope() {
         let manifest = "prefixes = ['team/a/', 'team/gone/']\nignore = ['team/a/password']";
         let files = [(MANIFEST, manifest), ("kv/team/notes", ""), ("kv/team/a/x", ""), ("kv/team/a/password", "")];
-        let read = folder_with(&files).expect("read");
-        assert_eq!(read.compared(), "team/a/, team/gone/, 1 single key");
-        assert_eq!(names(&read), ["team/a/x", "team/notes"]);
+        let read = directory_with(&files).expect("read");
+        assert_eq!(read.describe_scope(), "team/a/, team/gone/, 1 single key");
+        assert_eq!(key_names(&read), ["team/a/x", "team/notes"]);
     }
 }

@@ -1,9 +1,9 @@
 //! `konsulctl apply --init`: writes keys of the cluster into a directory.
 
 use super::{
-    directory::{Folder, MORE, Value, is_stray, read_lines, value_of},
-    plan::is_of_programs,
-    scope::{EMPTY_MANIFEST, MANIFEST, Scope, extended, read_manifest},
+    directory::{Directory, EXTRA_KEYS_FILE, Value, file_value, is_stray, read_lines},
+    plan::is_coordination_key,
+    scope::{EMPTY_MANIFEST, MANIFEST, Scope, extend_manifest, read_manifest},
 };
 use crate::{context::Context, file, keys::entries::Entry, output::counted, path::Path as ApiPath};
 use anyhow::{Context as _, bail, ensure};
@@ -28,7 +28,7 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
     let scope = Scope::parse(&manifest, dir)?;
     let mut entries: Vec<KvEntry> = context.client.list(ApiPath::kv(&prefix).flag("recurse", true)).await?;
     // A token with more permissions would later prune the keys that this one cannot see.
-    if context.client.was_shortened() {
+    if context.client.was_acl_filtered() {
         bail!("the token may not read all keys below {prefix}");
     }
     if entries.is_empty() {
@@ -36,7 +36,7 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
     }
     check_patterns(ignore, &entries, dir)?;
     let all = entries.len();
-    entries.retain(|entry| !is_of_programs(entry) && !scope.ignores(entry.name()));
+    entries.retain(|entry| !is_coordination_key(entry) && !scope.ignores(entry.name()));
     if entries.is_empty() {
         bail!("all keys below {prefix} are locks or are ignored, so there is nothing to write");
     }
@@ -55,7 +55,7 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
 fn check_patterns(ignore: &[String], entries: &[KvEntry], dir: &Path) -> anyhow::Result<()> {
     for pattern in ignore {
         // The empty prefix contains every key.
-        let manifest = extended(EMPTY_MANIFEST, &[String::new()], std::slice::from_ref(pattern))?;
+        let manifest = extend_manifest(EMPTY_MANIFEST, &[String::new()], std::slice::from_ref(pattern))?;
         let scope = Scope::parse(&manifest, dir)?;
         ensure!(
             entries.iter().any(|entry| scope.ignores(entry.name())),
@@ -75,9 +75,9 @@ fn manifest_with(dir: &Path, name: &str, ignore: &[String]) -> anyhow::Result<St
     let mut prefixes = vec![prefix_of(name)];
     let before = read_manifest(dir)?;
     if before.is_none() && dir.exists() {
-        prefixes.extend_from_slice(Folder::read(dir)?.scope.prefixes());
+        prefixes.extend_from_slice(Directory::read(dir)?.scope.prefixes());
     }
-    extended(before.as_deref().unwrap_or(EMPTY_MANIFEST), &prefixes, ignore)
+    extend_manifest(before.as_deref().unwrap_or(EMPTY_MANIFEST), &prefixes, ignore)
 }
 
 /// Writes the keys below `name` into a directory that has none of them yet. They appear there together, and before the manifest names their
@@ -86,14 +86,14 @@ fn write(dir: &Path, name: &str, keys: &Keys, manifest: &str) -> anyhow::Result<
     let root = dir.join("kv");
     let aside = dir.join(".apply-init");
     // Without it, no key below the name can be a file.
-    let place = (name.is_empty() || path_of(name.as_bytes()).is_some()).then(|| root.join(name));
+    let place = (name.is_empty() || file_path(name.as_bytes()).is_some()).then(|| root.join(name));
     if let Some(place) = place.as_ref().filter(|place| place.exists()) {
         bail!("{} exists already; to replace it by the keys of the cluster, remove it first", place.display());
     }
     let failed = |path: &Path| format!("write {}", path.display());
     let clear = || if aside.exists() { fs::remove_dir_all(&aside).with_context(|| failed(&aside)) } else { Ok(()) };
     clear()?;
-    write_files(&aside.join("kv"), keys, &root.join(MORE))?;
+    write_files(&aside.join("kv"), keys, &root.join(EXTRA_KEYS_FILE))?;
     write_file(&aside.join(MANIFEST), manifest.as_bytes())?;
     let moved = |from: PathBuf, to: &Path| {
         if !from.exists() {
@@ -103,7 +103,7 @@ fn write(dir: &Path, name: &str, keys: &Keys, manifest: &str) -> anyhow::Result<
         fs::create_dir_all(parent).and_then(|()| fs::rename(from, to)).with_context(|| failed(to))
     };
     if !name.is_empty() {
-        moved(aside.join("kv").join(MORE), &root.join(MORE))?;
+        moved(aside.join("kv").join(EXTRA_KEYS_FILE), &root.join(EXTRA_KEYS_FILE))?;
     }
     if let Some(place) = place {
         moved(aside.join("kv").join(name), &place)?;
@@ -132,9 +132,9 @@ fn write_files(root: &Path, keys: &Keys, more: &Path) -> anyhow::Result<()> {
         }
         let below = [key.as_slice(), b"/"].concat();
         // A file cannot have the name of a directory.
-        let is_folder = keys.range(below.clone()..).next().is_some_and(|(next, _)| next.starts_with(&below));
-        let content = if value.flags == 0 && !is_folder { content_of(&value.bytes) } else { None };
-        match path_of(key).zip(content).filter(|(name, _)| claim(&mut spellings, name)) {
+        let is_prefix = keys.range(below.clone()..).next().is_some_and(|(next, _)| next.starts_with(&below));
+        let content = if value.flags == 0 && !is_prefix { file_content(&value.bytes) } else { None };
+        match file_path(key).zip(content).filter(|(name, _)| claim_spelling(&mut spellings, name)) {
             Some((name, content)) => write_file(&root.join(name), &content)?,
             None => {
                 serde_json::to_writer(&mut lines, &Entry::of(key, &STANDARD.encode(&value.bytes), value.flags))?;
@@ -142,7 +142,7 @@ fn write_files(root: &Path, keys: &Keys, more: &Path) -> anyhow::Result<()> {
             }
         }
     }
-    if lines.is_empty() { Ok(()) } else { write_file(&root.join(MORE), &lines) }
+    if lines.is_empty() { Ok(()) } else { write_file(&root.join(EXTRA_KEYS_FILE), &lines) }
 }
 
 #[expect(clippy::disallowed_methods, reason = "the cluster still has the keys")]
@@ -153,13 +153,13 @@ fn write_file(path: &Path, content: &[u8]) -> anyhow::Result<()> {
 
 /// Records the spelling of a path and of its directories. Returns `false` if one of them differs only in case from an earlier one, because
 /// macOS and Windows would treat both as the same.
-fn claim<'p>(spellings: &mut HashMap<String, &'p str>, path: &'p str) -> bool {
+fn claim_spelling<'p>(spellings: &mut HashMap<String, &'p str>, path: &'p str) -> bool {
     let mut parts = path.match_indices('/').map(|(at, _)| &path[..at]).chain([path]);
     parts.all(|part| *spellings.entry(part.to_lowercase()).or_insert(part) == part)
 }
 
 /// Returns the path of the file for a key, if it can have one.
-fn path_of(key: &[u8]) -> Option<&str> {
+fn file_path(key: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(key).ok()?;
     let is_name = |name: &str| {
         !name.is_empty()
@@ -170,14 +170,14 @@ fn path_of(key: &[u8]) -> Option<&str> {
             && name.len() <= NAME_BYTES_MAX
             && !name.chars().any(char::is_control)
     };
-    (text.split('/').next() != Some(MORE) && text.split('/').all(is_name)).then_some(text)
+    (text.split('/').next() != Some(EXTRA_KEYS_FILE) && text.split('/').all(is_name)).then_some(text)
 }
 
 /// Returns the content of a file that stands for this value, if there is one.
-fn content_of(value: &[u8]) -> Option<Vec<u8>> {
+fn file_content(value: &[u8]) -> Option<Vec<u8>> {
     let end: &[u8] = if value.is_empty() { b"" } else { b"\n" };
     let contents = [[value, end].concat(), value.to_vec()];
-    contents.into_iter().find(|content| value_of(content.clone()) == value)
+    contents.into_iter().find(|content| file_value(content.clone()) == value)
 }
 
 #[cfg(test)]
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_can_be_read_from_the_folder_again() {
+    fn every_key_can_be_read_back_from_the_directory() {
         let keys: [(&[u8], &[u8], u64); 24] = [
             (b"app/blue", b"blue", 0),
             (b"app/empty", b"", 0),
@@ -223,7 +223,7 @@ mod tests {
         let keys: BTreeMap<Vec<u8>, Value> = keys.map(|(key, bytes, flags)| (key.to_vec(), value(bytes, flags))).into();
         let dir = tempfile::tempdir().expect("directory");
         init(dir.path(), "", &keys).expect("written");
-        let read = Folder::read(dir.path()).expect("read");
+        let read = Directory::read(dir.path()).expect("read");
         assert_eq!(read.keys, keys);
         assert_eq!(read.scope.prefixes(), [""]);
         assert!(["app/Color", "app/git~1"].iter().all(|name| !dir.path().join("kv").join(name).exists()));
@@ -231,11 +231,11 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_written_below_their_folder_and_only_once() {
+    fn keys_are_written_below_their_prefix_and_only_once() {
         let dir = tempfile::tempdir().expect("directory");
         let keys = [(b"a/b/c".to_vec(), value(b"1", 0)), (b"a/b/".to_vec(), value(b"", 0))].into();
         init(dir.path(), "a/b", &keys).expect("written");
-        assert_eq!(Folder::read(dir.path()).expect("read").keys, keys);
+        assert_eq!(Directory::read(dir.path()).expect("read").keys, keys);
         assert_eq!(fs::read_dir(dir.path()).expect("a folder").count(), 2, "only kv and the manifest");
         let error = init(dir.path(), "a/b", &keys).expect_err("again").to_string();
         assert!(error.contains("exists already"), "{error}");
@@ -251,7 +251,7 @@ mod tests {
             init(dir.path(), name, &keys).expect("written");
             all.extend(keys);
         }
-        assert_eq!(Folder::read(dir.path()).expect("read").keys, all);
+        assert_eq!(Directory::read(dir.path()).expect("read").keys, all);
         assert!(dir.path().join("up").is_dir());
         let changed = [(b".d/x".to_vec(), value(b"2", 0))].into();
         let error = init(dir.path(), ".d", &changed).expect_err("another value").to_string();
@@ -259,10 +259,10 @@ mod tests {
     }
 
     #[test]
-    fn the_first_manifest_of_a_folder_keeps_what_its_files_imply() {
+    fn the_first_manifest_keeps_the_prefixes_of_existing_files() {
         let dir = tempfile::tempdir().expect("directory");
         write_file(&dir.path().join("kv/old/web/color"), b"red").expect("a file");
         init(dir.path(), "new", &[(b"new/db/host".to_vec(), value(b"1", 0))].into()).expect("written");
-        assert_eq!(Folder::read(dir.path()).expect("read").scope.prefixes(), ["new/", "old/web/"]);
+        assert_eq!(Directory::read(dir.path()).expect("read").scope.prefixes(), ["new/", "old/web/"]);
     }
 }

@@ -1,8 +1,8 @@
 //! Compares the policies and roles of a directory with those of the cluster, and writes them.
 
 use super::{
-    directory::{Folder, RightsFile},
-    plan::{KnownRights, Rights, Step},
+    directory::{AclFile, Directory},
+    plan::{Step, StoredAcl, WantedAcl},
     validate::Validator,
 };
 use crate::{client::ApiRequest, context::Context, exit::usage};
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// The fields of a role, as the server spells them.
-const ROLE_MEMBERS: [&str; 9] = [
+const ROLE_FIELDS: [&str; 9] = [
     "ID",
     "Name",
     "Description",
@@ -24,8 +24,12 @@ const ROLE_MEMBERS: [&str; 9] = [
 ];
 
 /// Returns the steps for policies, and then those for roles, so that a role never lacks its policies. Fails if a file is invalid.
-pub(crate) async fn plan(folder: &Folder, validator: &Validator<'_>, context: &Context) -> anyhow::Result<Vec<Step>> {
-    if folder.rights.is_empty() {
+pub(crate) async fn plan(
+    directory: &Directory,
+    validator: &Validator<'_>,
+    context: &Context,
+) -> anyhow::Result<Vec<Step>> {
+    if directory.acl_files.is_empty() {
         return Ok(Vec::new());
     }
     let policies: Vec<Policy> = context.client.get("/v1/acl/policies").await?;
@@ -33,52 +37,61 @@ pub(crate) async fn plan(folder: &Folder, validator: &Validator<'_>, context: &C
     let roles: Vec<Role> = context.client.get("/v1/acl/roles").await?;
     let roles: HashMap<&String, &Role> = roles.iter().map(|role| (&role.name, role)).collect();
     let mut steps = Vec::new();
-    for (subject @ (kind, name), file) in &folder.rights {
+    for (subject @ (kind, name), file) in &directory.acl_files {
         let (before, wanted) = if *kind == "policy" {
             let known = match ids.get(name) {
                 // Lists omit the rules.
                 Some(id) => Some(context.client.get(format!("/v1/acl/policy/{id}")).await?),
                 None => None,
             };
-            (known.as_ref().map(known_policy), wanted_policy(name, file, known))
+            (known.as_ref().map(stored_policy), wanted_policy(name, file, known))
         } else {
             let wrong = |why: String| usage(format!("{}: {why}", file.path.display()));
             let request = ApiRequest::post("/v1/internal/validate/role").bytes(file.text.clone());
-            let role = match validator.ask(&request, file.path.display()).await? {
+            let role = match validator.validate(&request, file.path.display()).await? {
                 Some(role) => role,
                 None => parsed_role(&file.text).map_err(wrong)?,
             };
-            (roles.get(name).copied().map(known_role), wanted_role(name, role, folder, &ids).map_err(wrong)?)
+            (roles.get(name).copied().map(stored_role), wanted_role(name, role, directory, &ids).map_err(wrong)?)
         };
         if before.as_ref().is_some_and(|before| before.text == wanted.text) {
             continue;
         }
         if *kind == "policy" {
             let request = ApiRequest::post("/v1/internal/validate/policy").json(&wanted.body)?;
-            validator.ask::<bool>(&request, file.path.display()).await?;
+            validator.validate::<bool>(&request, file.path.display()).await?;
         }
-        steps.push(Step::Rights { subject: subject.clone(), before, wanted });
+        steps.push(Step::Acl { subject: subject.clone(), before, wanted });
     }
     Ok(steps)
 }
 
-fn known_policy(policy: &Policy) -> KnownRights {
-    KnownRights { id: policy.id.clone(), modify_index: policy.modify_index, text: policy.rules.trim_end().to_owned() }
+fn stored_policy(policy: &Policy) -> StoredAcl {
+    StoredAcl { id: policy.id.clone(), modify_index: policy.modify_index, text: policy.rules.trim_end().to_owned() }
 }
 
 /// The file of a policy has only its rules, so everything else stays as it is.
-fn wanted_policy(name: &str, file: &RightsFile, known: Option<Policy>) -> Rights {
+fn wanted_policy(name: &str, file: &AclFile, known: Option<Policy>) -> WantedAcl {
     let Policy { description, datacenters, .. } = known.unwrap_or_default();
     let body = json!({ "Name": name, "Rules": file.text, "Description": description, "Datacenters": datacenters });
-    Rights { text: file.text.trim_end().to_owned(), body }
+    WantedAcl { text: file.text.trim_end().to_owned(), body }
 }
 
-fn known_role(role: &Role) -> KnownRights {
-    KnownRights { id: role.id.clone(), modify_index: role.modify_index, text: format!("{:#}", content(role.clone())) }
+fn stored_role(role: &Role) -> StoredAcl {
+    StoredAcl {
+        id: role.id.clone(),
+        modify_index: role.modify_index,
+        text: format!("{:#}", role_content(role.clone())),
+    }
 }
 
 /// Returns the role as the cluster will store it. `ids`: those of the cluster's policies, by name.
-fn wanted_role(name: &str, mut role: Role, folder: &Folder, ids: &HashMap<String, String>) -> Result<Rights, String> {
+fn wanted_role(
+    name: &str,
+    mut role: Role,
+    directory: &Directory,
+    ids: &HashMap<String, String>,
+) -> Result<WantedAcl, String> {
     if role.name != name {
         return Err(format!("the member Name is {:?}, not {name:?}", role.name));
     }
@@ -87,22 +100,22 @@ fn wanted_role(name: &str, mut role: Role, folder: &Folder, ids: &HashMap<String
         if link.name.is_empty() {
             let found = ids.iter().find(|(_, id)| id.eq_ignore_ascii_case(&link.id));
             link.name.clone_from(found.ok_or_else(|| format!("no policy has the ID {:?}", link.id))?.0);
-        } else if !ids.contains_key(&link.name) && !folder.rights.contains_key(&("policy", link.name.clone())) {
+        } else if !ids.contains_key(&link.name) && !directory.acl_files.contains_key(&("policy", link.name.clone())) {
             return Err(format!("neither the directory nor the cluster has the policy {:?}", link.name));
         }
     }
     let mut seen = HashSet::new();
     role.policies.retain(|link| seen.insert(link.name.clone()));
-    let body = content(role);
-    Ok(Rights { text: format!("{body:#}"), body })
+    let body = role_content(role);
+    Ok(WantedAcl { text: format!("{body:#}"), body })
 }
 
 /// Returns a role without what the cluster adds to it.
-fn content(mut role: Role) -> Value {
+fn role_content(mut role: Role) -> Value {
     role.policies.iter_mut().for_each(|Link { id, .. }| id.clear());
     let mut content = json!(role);
-    if let Some(members) = content.as_object_mut() {
-        members.retain(|name, _| !["ID", "Hash", "CreateIndex", "ModifyIndex"].contains(&name.as_str()));
+    if let Some(fields) = content.as_object_mut() {
+        fields.retain(|name, _| !["ID", "Hash", "CreateIndex", "ModifyIndex"].contains(&name.as_str()));
     }
     content
 }
@@ -110,9 +123,9 @@ fn content(mut role: Role) -> Value {
 /// Parses a role for a server that cannot do so in advance. Unlike the server, this accepts only one spelling of each field.
 fn parsed_role(text: &str) -> Result<Role, String> {
     let wrong = |error: serde_json::Error| format!("not a role in JSON: {error}");
-    let members: BTreeMap<String, Value> = serde_json::from_str(text).map_err(wrong)?;
-    match members.keys().find(|name| !ROLE_MEMBERS.contains(&name.as_str())) {
-        Some(name) => Err(format!("the member {name:?} is unknown; a role has {}", ROLE_MEMBERS.join(", "))),
+    let fields: BTreeMap<String, Value> = serde_json::from_str(text).map_err(wrong)?;
+    match fields.keys().find(|name| !ROLE_FIELDS.contains(&name.as_str())) {
+        Some(name) => Err(format!("the member {name:?} is unknown; a role has {}", ROLE_FIELDS.join(", "))),
         None => serde_json::from_str(text).map_err(wrong),
     }
 }
@@ -120,12 +133,12 @@ fn parsed_role(text: &str) -> Result<Role, String> {
 /// Writes a policy or a role. Returns `false` if it was changed since it was read.
 pub(crate) async fn write(
     kind: &str,
-    before: Option<KnownRights>,
+    before: Option<StoredAcl>,
     body: &Value,
     context: &Context,
 ) -> anyhow::Result<bool> {
     let mut path = format!("/v1/acl/{kind}");
-    if let Some(KnownRights { id, modify_index, .. }) = before {
+    if let Some(StoredAcl { id, modify_index, .. }) = before {
         path = format!("{path}/{id}");
         let now: Value = context.client.get(&path).await?;
         if now["ModifyIndex"] != modify_index {
@@ -140,9 +153,9 @@ pub(crate) async fn write(
 mod tests {
     use super::*;
 
-    fn wanted(text: &str) -> Result<String, String> {
+    fn role_text(text: &str) -> Result<String, String> {
         let ids = [("web".to_owned(), "7a".to_owned())].into();
-        Ok(wanted_role("r", parsed_role(text)?, &Folder::default(), &ids)?.text)
+        Ok(wanted_role("r", parsed_role(text)?, &Directory::default(), &ids)?.text)
     }
 
     #[test]
@@ -151,7 +164,7 @@ mod tests {
         let known = Role { id: "1".to_owned(), name: "r".to_owned(), policies: vec![link], ..Role::default() };
         for links in [r#"{"Name":"web"}"#, r#"{"ID":"7A"}"#, r#"{"ID":"other","Name":"web"},{"ID":"7a"}"#] {
             let file = format!(r#"{{"ID":"2","Name":"r","ModifyIndex":9,"Policies":[{links}]}}"#);
-            assert_eq!(wanted(&file), Ok(known_role(&known).text), "{links}");
+            assert_eq!(role_text(&file), Ok(stored_role(&known).text), "{links}");
         }
     }
 
@@ -163,7 +176,7 @@ mod tests {
             (r#"{"Name":"r","policies":[]}"#, "is unknown"),
             (r#"{"Name":"other"}"#, "the member Name"),
         ] {
-            assert!(wanted(file).is_err_and(|error| error.contains(why)), "{file}");
+            assert!(role_text(file).is_err_and(|error| error.contains(why)), "{file}");
         }
     }
 }

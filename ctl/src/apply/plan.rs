@@ -1,6 +1,6 @@
 //! Plans the changes that make the cluster match the directory. A pure function.
 
-use super::directory::{Folder, Subject, Value, is_for_locking};
+use super::directory::{AclName, Directory, Value, is_lock_key};
 use konsul_api::kv::{KvEntry, NOTIFICATIONS};
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,16 +9,16 @@ pub(crate) type Entries = BTreeMap<Vec<u8>, KvEntry>;
 
 /// A policy or a role of the cluster.
 #[derive(Debug, Clone)]
-pub(crate) struct KnownRights {
+pub(crate) struct StoredAcl {
     pub(crate) id: String,
     pub(crate) modify_index: u64,
-    /// As in [`Rights`].
+    /// As in [`WantedAcl`].
     pub(crate) text: String,
 }
 
 /// A policy or a role, as it is to be written.
 #[derive(Debug, Clone)]
-pub(crate) struct Rights {
+pub(crate) struct WantedAcl {
     /// The rules, or the role in JSON.
     pub(crate) text: String,
     /// The object for the server. Everything in it is either in `text`, or unchanged.
@@ -28,10 +28,10 @@ pub(crate) struct Rights {
 /// One change of the cluster.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
-    Rights {
-        subject: Subject,
-        before: Option<KnownRights>,
-        wanted: Rights,
+    Acl {
+        subject: AclName,
+        before: Option<StoredAcl>,
+        wanted: WantedAcl,
     },
     Put {
         key: Vec<u8>,
@@ -41,13 +41,13 @@ pub(crate) enum Step {
     Delete {
         before: KvEntry,
         /// Whether the plan deletes more than half of the keys below the prefix of this key.
-        is_of_most: bool,
+        is_mass_deletion: bool,
     },
 }
 
 /// Identifies a step, and what it replaces.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Shown {
+pub(crate) struct StepId {
     kind: &'static str,
     name: Vec<u8>,
     index: u64,
@@ -57,17 +57,17 @@ impl Step {
     /// The kind and the name of what it changes.
     pub(crate) fn subject(&self) -> (&'static str, &[u8]) {
         match self {
-            Self::Rights { subject: (kind, name), .. } => (kind, name.as_bytes()),
+            Self::Acl { subject: (kind, name), .. } => (kind, name.as_bytes()),
             Self::Put { key, .. } => ("key", key),
             Self::Delete { before, .. } => ("key", before.name()),
         }
     }
 
     /// The lock or semaphore that has the name of a file. Such a key belongs to its clients, and is never changed.
-    pub(crate) fn lock(&self) -> Option<&KvEntry> {
+    pub(crate) fn conflicting_lock(&self) -> Option<&KvEntry> {
         match self {
             Self::Put { before, .. } => before.as_ref().filter(|before| is_lock(before)),
-            Self::Delete { .. } | Self::Rights { .. } => None,
+            Self::Delete { .. } | Self::Acl { .. } => None,
         }
     }
 
@@ -80,33 +80,33 @@ impl Step {
     /// The index of the last change before this one; 0: what it changes does not exist.
     pub(crate) fn index(&self) -> u64 {
         match self {
-            Self::Rights { before, .. } => before.as_ref().map_or(0, |before| before.modify_index),
+            Self::Acl { before, .. } => before.as_ref().map_or(0, |before| before.modify_index),
             Self::Put { before, .. } => before.as_ref().map_or(0, |before| before.modify_index),
             Self::Delete { before, .. } => before.modify_index,
         }
     }
 
-    pub(crate) fn shown(&self) -> Shown {
+    pub(crate) fn id(&self) -> StepId {
         let (kind, name) = self.subject();
-        Shown { kind, name: name.to_vec(), index: self.index() }
+        StepId { kind, name: name.to_vec(), index: self.index() }
     }
 }
 
 fn is_lock(entry: &KvEntry) -> bool {
-    entry.session.is_some() || is_for_locking(entry.name(), entry.flags)
+    entry.session.is_some() || is_lock_key(entry.name(), entry.flags)
 }
 
 /// Whether applications coordinate through this key, so that it is not configuration. This includes a lock that is between two holders.
-pub(crate) fn is_of_programs(entry: &KvEntry) -> bool {
+pub(crate) fn is_coordination_key(entry: &KvEntry) -> bool {
     is_lock(entry) || entry.lock_index > 0 || entry.key == NOTIFICATIONS
 }
 
 /// Returns the steps for keys: first the writes, then the deletions.
-pub(crate) fn plan(folder: &Folder, entries: &Entries) -> Vec<Step> {
+pub(crate) fn plan(directory: &Directory, entries: &Entries) -> Vec<Step> {
     let mut steps = Vec::new();
-    for (key, value) in &folder.keys {
+    for (key, value) in &directory.keys {
         let before = entries.get(key);
-        let is_same = |bytes: &Vec<u8>| *bytes == value.bytes || folder.literal_values.get(key) == Some(bytes);
+        let is_same = |bytes: &Vec<u8>| *bytes == value.bytes || directory.literal_values.get(key) == Some(bytes);
         if before.is_none_or(|before| !is_same(&before.value) || before.flags != value.flags) {
             steps.push(Step::Put { key: key.clone(), before: before.cloned(), value: value.clone() });
         }
@@ -115,16 +115,18 @@ pub(crate) fn plan(folder: &Folder, entries: &Entries) -> Vec<Step> {
     // For each prefix, the number of deleted keys less the number of those that stay.
     let mut balance: HashMap<&str, i64> = HashMap::new();
     for (key, entry) in entries {
-        let Some(prefix) = folder.scope.owner(key) else { continue };
-        if folder.keys.contains_key(key) {
+        let Some(prefix) = directory.scope.owning_prefix(key) else { continue };
+        if directory.keys.contains_key(key) {
             *balance.entry(prefix).or_default() -= 1;
-        } else if !is_of_programs(entry) && !folder.skips(key) {
+        } else if !is_coordination_key(entry) && !directory.skips(key) {
             *balance.entry(prefix).or_default() += 1;
             extra.push((prefix, entry));
         }
     }
-    let deletion =
-        |(prefix, entry): (&str, &KvEntry)| Step::Delete { before: entry.clone(), is_of_most: balance[prefix] > 0 };
+    let deletion = |(prefix, entry): (&str, &KvEntry)| Step::Delete {
+        before: entry.clone(),
+        is_mass_deletion: balance[prefix] > 0,
+    };
     steps.extend(extra.into_iter().map(deletion));
     steps
 }
@@ -148,19 +150,19 @@ mod tests {
 
     fn planned(prefixes: &[&str], keys: &[(&str, &str)], entries: Vec<KvEntry>) -> Vec<String> {
         let keys = keys.iter().map(|(key, value)| ((*key).into(), Value { bytes: (*value).into(), flags: 0 }));
-        let scope = Scope::of(prefixes.iter().map(|prefix| (*prefix).to_owned()).collect());
-        let folder = Folder { scope, keys: keys.collect(), ..Folder::default() };
+        let scope = Scope::from_prefixes(prefixes.iter().map(|prefix| (*prefix).to_owned()).collect());
+        let directory = Directory { scope, keys: keys.collect(), ..Directory::default() };
         let described = |step: &Step| {
             let does = match step {
-                Step::Delete { is_of_most: true, .. } => "delete with most",
+                Step::Delete { is_mass_deletion: true, .. } => "delete with most",
                 Step::Delete { .. } => "delete",
-                Step::Put { .. } | Step::Rights { .. } if step.lock().is_some() => "keep",
-                Step::Put { .. } | Step::Rights { .. } => "write",
+                Step::Put { .. } | Step::Acl { .. } if step.conflicting_lock().is_some() => "keep",
+                Step::Put { .. } | Step::Acl { .. } => "write",
             };
             format!("{does} {} at {}", String::from_utf8_lossy(step.subject().1), step.index())
         };
         let entries = entries.into_iter().map(|entry| (entry.name().to_vec(), entry)).collect();
-        plan(&folder, &entries).iter().map(described).collect()
+        plan(&directory, &entries).iter().map(described).collect()
     }
 
     #[test]

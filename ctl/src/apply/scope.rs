@@ -35,7 +35,7 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    pub(crate) fn of(mut prefixes: Vec<String>) -> Self {
+    pub(crate) fn from_prefixes(mut prefixes: Vec<String>) -> Self {
         prefixes.sort();
         prefixes.dedup_by(|inner, outer| inner.starts_with(outer.as_str()));
         Self { prefixes, ignored: Vec::new() }
@@ -49,7 +49,7 @@ impl Scope {
         if let Some(open) = prefixes.iter().find(|prefix| !prefix.is_empty() && !prefix.ends_with('/')) {
             return Err(wrong(format!("the prefix {open:?} does not end with a slash")));
         }
-        let mut scope = Self::of(prefixes);
+        let mut scope = Self::from_prefixes(prefixes);
         for entry in ignore.map(Spanned::into_inner).unwrap_or_default() {
             let name = entry.trim_end_matches('/');
             let fixed = name.split(['*', '?', '[']).next().unwrap_or_default();
@@ -73,7 +73,7 @@ impl Scope {
     }
 
     /// Returns the prefix that this key is below.
-    pub(crate) fn owner(&self, key: &[u8]) -> Option<&str> {
+    pub(crate) fn owning_prefix(&self, key: &[u8]) -> Option<&str> {
         let after = self.prefixes.partition_point(|prefix| prefix.as_bytes() <= key);
         self.prefixes[..after].last().map(String::as_str).filter(|prefix| key.starts_with(prefix.as_bytes()))
     }
@@ -94,7 +94,7 @@ pub(crate) fn read_manifest(dir: &Path) -> anyhow::Result<Option<String>> {
 }
 
 /// Adds prefixes and ignored keys to the text of a manifest, and keeps its comments.
-pub(crate) fn extended(text: &str, prefixes: &[String], ignore: &[String]) -> anyhow::Result<String> {
+pub(crate) fn extend_manifest(text: &str, prefixes: &[String], ignore: &[String]) -> anyhow::Result<String> {
     let parse = |text: &str| toml::from_str::<Manifest>(text).with_context(|| format!("read {MANIFEST}"));
     let mut text = text.to_owned();
     let list = parse(&text)?.prefixes;
@@ -129,9 +129,9 @@ mod tests {
     #[test]
     fn a_key_belongs_to_the_topmost_prefix() {
         let scope = parsed(r#"prefixes = ["b/", "a/x/", "a/", "a-b/"]"#).expect("valid");
-        let owners = ["a/x/1", "a/z", "a-b/c", "a", "b/", "c/d", ""].map(|key| scope.owner(key.as_bytes()));
+        let owners = ["a/x/1", "a/z", "a-b/c", "a", "b/", "c/d", ""].map(|key| scope.owning_prefix(key.as_bytes()));
         assert_eq!(owners, [Some("a/"), Some("a/"), Some("a-b/"), None, Some("b/"), None, None]);
-        assert_eq!(parsed(r#"prefixes = ["a/", ""]"#).expect("valid").owner(b"z"), Some(""));
+        assert_eq!(parsed(r#"prefixes = ["a/", ""]"#).expect("valid").owning_prefix(b"z"), Some(""));
     }
 
     #[test]
@@ -161,7 +161,8 @@ mod tests {
 
     #[test]
     fn an_extended_manifest_keeps_its_comments() {
-        let text = extended("# Ours.\nprefixes = [\"a/\"] # web\n", &["a/".into(), "b/".into()], &["b/key".into()]);
+        let text =
+            extend_manifest("# Ours.\nprefixes = [\"a/\"] # web\n", &["a/".into(), "b/".into()], &["b/key".into()]);
         assert_eq!(text.expect("valid"), "# Ours.\nprefixes = [\"b/\", \"a/\"] # web\n\nignore = [\"b/key\"]\n");
     }
 }

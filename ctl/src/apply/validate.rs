@@ -1,10 +1,10 @@
 //! Lets the server check what is to be written, with the parsers and limits that it uses for writes.
 
-use super::{directory::Folder, plan::Step};
+use super::{directory::Directory, plan::Step};
 use crate::{
     client::{ApiRequest, ClientError},
     context::Context,
-    difference::visible,
+    difference::escape_line,
     exit::usage,
     path::Path,
 };
@@ -24,7 +24,7 @@ impl<'c> Validator<'c> {
     }
 
     /// Fails with the name `what` if the server finds a mistake. Returns `None` if the server cannot check anything.
-    pub(crate) async fn ask<T: DeserializeOwned>(
+    pub(crate) async fn validate<T: DeserializeOwned>(
         &self,
         request: &ApiRequest,
         what: impl Display,
@@ -32,15 +32,15 @@ impl<'c> Validator<'c> {
         if self.is_unsupported.get() {
             return Ok(None);
         }
-        match self.context.client.ask_or(request, StatusCode::NOT_FOUND).await {
-            Ok(answer) if answer.status == StatusCode::NOT_FOUND => {
+        match self.context.client.send_accepting(request, StatusCode::NOT_FOUND).await {
+            Ok(response) if response.status == StatusCode::NOT_FOUND => {
                 self.is_unsupported.set(true);
                 let note =
                     "this server is too old to check files in advance, so `apply` may fail after its first write";
                 self.context.output.note(note);
                 Ok(None)
             }
-            Ok(answer) => Ok(Some(answer.json().await?)),
+            Ok(response) => Ok(Some(response.json().await?)),
             Err(ClientError::Status {
                 status: StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE, text, ..
             }) => Err(usage(format!("{what}: {text}"))),
@@ -49,15 +49,15 @@ impl<'c> Validator<'c> {
     }
 
     /// Checks the longest key of a directory. A server would also refuse to read it, but without naming the file.
-    pub(crate) async fn check_names(&self, folder: &Folder) -> anyhow::Result<()> {
-        self.check_key(folder.keys.keys().max_by_key(|key| key.len()).map(|key| (key, 0))).await
+    pub(crate) async fn check_names(&self, directory: &Directory) -> anyhow::Result<()> {
+        self.check_key(directory.keys.keys().max_by_key(|key| key.len()).map(|key| (key, 0))).await
     }
 
     /// Checks the largest value that these steps write.
     pub(crate) async fn check_values(&self, steps: &[Step]) -> anyhow::Result<()> {
         let written = steps.iter().filter_map(|step| match step {
             Step::Put { key, value, .. } => Some((key, value.bytes.len())),
-            Step::Rights { .. } | Step::Delete { .. } => None,
+            Step::Acl { .. } | Step::Delete { .. } => None,
         });
         self.check_key(written.max_by_key(|(_, bytes)| *bytes)).await
     }
@@ -66,7 +66,7 @@ impl<'c> Validator<'c> {
     async fn check_key(&self, written: Option<(&Vec<u8>, usize)>) -> anyhow::Result<()> {
         let Some((key, bytes)) = written else { return Ok(()) };
         let path = Path::new("/v1/internal/validate/key").with("key_bytes", &key.len()).with("value_bytes", &bytes);
-        self.ask::<bool>(&ApiRequest::get(path), format!("kv/{}", visible(key))).await?;
+        self.validate::<bool>(&ApiRequest::get(path), format!("kv/{}", escape_line(key))).await?;
         Ok(())
     }
 }

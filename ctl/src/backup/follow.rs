@@ -10,15 +10,15 @@ use super::{
         listing,
         location::Location,
         log_end,
-        log_retention::{self, Bounds},
+        log_retention::{self, LogLimits},
     },
-    log::{Next, Position},
+    log::{FetchOutcome, Position},
     log_health::{self, LogHealth},
     report,
-    save::{self, Save},
+    save::{self, SaveOptions},
     scheduled_node,
 };
-use crate::{context::Context, exit::Exit, file::Scratch, interrupt::Stop};
+use crate::{context::Context, exit::Exit, file::Scratch, interrupt::StopSignals};
 use anyhow::Context as _;
 use konsul_api::{
     archive::{BackupKind, SegmentInfo},
@@ -32,27 +32,27 @@ use std::{
 use tokio::{sync::Notify, time::sleep};
 
 /// Pause after a failure, and while another node leads.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for the remaining log at the end: once for requesting it, and once for writing it.
-const LAST: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for each part of it. A running node answers at once. If it has crashed, systemd holds its socket, and restarts it only after
 /// this program has ended.
-const ANSWER: Duration = Duration::from_secs(1);
+const DRAIN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of segments that wait to be written: some gigabytes on the disk of this host.
-const WAITING_MAX: usize = 1_000;
+const QUEUED_SEGMENTS_MAX: usize = 1_000;
 /// Maximum number of segments that are written between two maintenance runs.
-const UPKEEP_EVERY: u32 = 300;
+const SEGMENTS_PER_MAINTENANCE: u32 = 300;
 /// The longest pause between two reports of a failure.
-const REPORT_MAX: Duration = Duration::from_secs(15);
+const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
 /// The options of `konsulctl snapshot follow`, whose help explains them.
 #[derive(Debug, Clone)]
-pub(crate) struct Follow {
+pub(crate) struct FollowOptions {
     pub(crate) to: Location,
     pub(crate) scheduled: bool,
     pub(crate) every: Duration,
     pub(crate) once: bool,
-    pub(crate) bounds: Bounds,
+    pub(crate) bounds: LogLimits,
     pub(crate) recipients: Recipients,
     pub(crate) konsuld: Konsuld,
     pub(crate) check_settings: SettingsCheck,
@@ -61,9 +61,9 @@ pub(crate) struct Follow {
 /// Another node archives the log.
 #[derive(Debug, thiserror::Error)]
 #[error("nothing to do: {0}")]
-struct NotItsTurn(String);
+struct ArchivedElsewhere(String);
 
-struct Waiting {
+struct QueuedSegment {
     facts: SegmentInfo,
     file: Scratch,
     /// Whether it continues a segment, and not an archive.
@@ -71,73 +71,73 @@ struct Waiting {
 }
 
 /// The state of the two halves. One reads from the node, and the other writes to the backup destination, however slow that is.
-struct Follower<'f> {
-    args: &'f Follow,
+struct LogArchiver<'f> {
+    args: &'f FollowOptions,
     context: &'f Context,
     /// `None` if it is unknown, or if another node leads.
     position: RefCell<Option<Position>>,
-    queue: RefCell<VecDeque<Waiting>>,
-    came: Notify,
+    queue: RefCell<VecDeque<QueuedSegment>>,
+    segment_queued: Notify,
     /// The last log index that has been written to the destination.
-    kept: Cell<u64>,
+    archived_index: Cell<u64>,
     /// The node no longer has the log before this index, or that log belongs to an earlier epoch.
-    gone: Cell<u64>,
+    purged_index: Cell<u64>,
     /// Number of segments that were written since the last maintenance run.
-    unseen: Cell<u32>,
+    new_segments: Cell<u32>,
     /// The size of these segments.
-    unseen_bytes: Cell<u64>,
-    is_over: Cell<bool>,
+    new_bytes: Cell<u64>,
+    is_stopping: Cell<bool>,
     ended: Notify,
     health: LogHealth,
 }
 
-pub(crate) async fn run(args: &Follow, context: &Context) -> anyhow::Result<Exit> {
-    let args = &Follow { recipients: args.to.recipients(&args.recipients, context.output)?, ..args.clone() };
-    let follower = Follower {
+pub(crate) async fn run(args: &FollowOptions, context: &Context) -> anyhow::Result<Exit> {
+    let args = &FollowOptions { recipients: args.to.recipients(&args.recipients, context.output)?, ..args.clone() };
+    let archiver = LogArchiver {
         args,
         context,
         position: RefCell::default(),
         queue: RefCell::default(),
-        came: Notify::new(),
-        kept: Cell::new(0),
-        gone: Cell::new(0),
-        unseen: Cell::new(UPKEEP_EVERY),
-        unseen_bytes: Cell::new(0),
-        is_over: Cell::new(false),
+        segment_queued: Notify::new(),
+        archived_index: Cell::new(0),
+        purged_index: Cell::new(0),
+        new_segments: Cell::new(SEGMENTS_PER_MAINTENANCE),
+        new_bytes: Cell::new(0),
+        is_stopping: Cell::new(false),
         ended: Notify::new(),
         health: LogHealth::default(),
     };
     let request = async {
         if !args.once {
-            let mut stop = Stop::listen()?;
+            let mut stop = StopSignals::listen()?;
             // After a start, the first segment is written before the first report.
-            let pause = args.every.saturating_mul(2).clamp(PAUSE, REPORT_MAX);
-            let reports = Box::pin(follower.health.report(pause, args.check_settings, context));
+            let pause = args.every.saturating_mul(2).clamp(RETRY_DELAY, REPORT_INTERVAL_MAX);
+            let reports = Box::pin(archiver.health.report(pause, args.check_settings, context));
             tokio::select! {
-                refused = follower.ask() => return Err(refused),
-                never = reports, if args.scheduled && !args.to.is_extra() => match never {},
-                () = stop.asked() => {}
+                refused = archiver.fetch_loop() => return Err(refused),
+                never = reports, if args.scheduled && !args.to.is_extra_copy() => match never {},
+                () = stop.recv() => {}
             }
         }
         // The log that was written until now is kept before the program ends.
         let rest = if args.once {
-            follower.rest().await
+            archiver.catch_up().await
         } else {
-            tokio::time::timeout(LAST, follower.end()).await.unwrap_or(Ok(()))
+            tokio::time::timeout(DRAIN_TIMEOUT, archiver.drain()).await.unwrap_or(Ok(()))
         };
-        follower.is_over.set(true);
-        follower.came.notify_one();
-        follower.ended.notify_one();
+        archiver.is_stopping.set(true);
+        archiver.segment_queued.notify_one();
+        archiver.ended.notify_one();
         // When the service ends, another node may already lead, or none may.
         if args.once { rest } else { Ok(()) }
     };
     let late = async {
-        follower.ended.notified().await;
-        sleep(LAST).await;
+        archiver.ended.notified().await;
+        sleep(DRAIN_TIMEOUT).await;
     };
     let keep = async {
         tokio::select! {
-            kept = follower.keep() => kept,
+            kept = archiver.write_loop() => kept,
             // The nodes still have the remaining log.
             () = late, if !args.once => {
                 context.output.warn("the destination accepts no writes: the next start requests what is missing");
@@ -146,33 +146,34 @@ pub(crate) async fn run(args: &Follow, context: &Context) -> anyhow::Result<Exit
         }
     };
     let done = tokio::try_join!(request, keep);
-    if let Some(error) = done.as_ref().err().filter(|error| follower.needs_new_keys(error) && !args.to.is_extra()) {
-        report::tell_failure(BackupKind::Log, Some(error), context).await;
+    if let Some(error) = done.as_ref().err().filter(|error| archiver.needs_new_keys(error) && !args.to.is_extra_copy())
+    {
+        report::send_failure(BackupKind::Log, Some(error), context).await;
     }
     done.map(|_| Exit::Done)
 }
 
-impl Follower<'_> {
+impl LogArchiver<'_> {
     /// Requests segments until the keys of the bucket are rejected.
-    async fn ask(&self) -> anyhow::Error {
-        let mut told = String::new();
+    async fn fetch_loop(&self) -> anyhow::Error {
+        let mut reported = String::new();
         loop {
-            let Err(error) = self.next(self.args.every).await else { continue };
+            let Err(error) = self.fetch_segment(self.args.every).await else { continue };
             if self.needs_new_keys(&error) {
                 return error;
             }
             let text = format!("{error:#}");
-            if error.is::<NotItsTurn>() {
+            if error.is::<ArchivedElsewhere>() {
                 self.health.reading.clear();
             }
-            if !error.is::<NotItsTurn>() && !log_health::is_outage(&error) {
+            if !error.is::<ArchivedElsewhere>() && !log_health::is_outage(&error) {
                 self.health.reading.set(text.clone(), self.context.output);
-            } else if text != told {
+            } else if text != reported {
                 self.context.output.note(&format!("{text}; trying again"));
             }
-            told = text;
+            reported = text;
             self.position.replace(None);
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -182,66 +183,72 @@ impl Follower<'_> {
     }
 
     /// Requests everything that the log has until now.
-    async fn rest(&self) -> anyhow::Result<()> {
-        while self.next(Duration::ZERO).await? {}
+    async fn catch_up(&self) -> anyhow::Result<()> {
+        while self.fetch_segment(Duration::ZERO).await? {}
         Ok(())
     }
 
     /// Requests the remaining log from a node that still answers. If it is unknown where to continue, the next start finds out.
-    async fn end(&self) -> anyhow::Result<()> {
+    async fn drain(&self) -> anyhow::Result<()> {
         while self.position.borrow().is_some()
-            && tokio::time::timeout(ANSWER, self.next(Duration::ZERO)).await.unwrap_or(Ok(false))?
+            && tokio::time::timeout(DRAIN_RESPONSE_TIMEOUT, self.fetch_segment(Duration::ZERO))
+                .await
+                .unwrap_or(Ok(false))?
         {}
         Ok(())
     }
 
     /// Fails if another host archives the log.
-    async fn check_turn(&self) -> anyhow::Result<()> {
-        let Follow { to, recipients, .. } = self.args;
-        self.health.announce(to, recipients, self.context).await?;
-        let other = scheduled_node::other_host(BackupKind::Log, to, self.context).await?;
-        other.map_or(Ok(()), |why| Err(NotItsTurn(why).into()))
+    async fn ensure_responsible(&self) -> anyhow::Result<()> {
+        let FollowOptions { to, recipients, .. } = self.args;
+        self.health.report_settings(to, recipients, self.context).await?;
+        let other = scheduled_node::skip_reason(BackupKind::Log, to, self.context).await?;
+        other.map_or(Ok(()), |why| Err(ArchivedElsewhere(why).into()))
     }
 
     /// Returns whether this is the archived log of the cluster, and no further copy.
-    async fn is_of_cluster(&self) -> anyhow::Result<bool> {
-        let destination = report::known_here(self.context).await?.destination;
+    async fn is_primary_copy(&self) -> anyhow::Result<bool> {
+        let destination = report::local_status(self.context).await?.destination;
         Ok(destination.is_none_or(|at| at.location == self.args.to.reported_name())
             && !report::is_second_copy(self.context).await?)
     }
 
     /// Requests the next segment. Returns whether there may be more.
-    async fn next(&self, every: Duration) -> anyhow::Result<bool> {
+    async fn fetch_segment(&self, every: Duration) -> anyhow::Result<bool> {
         if self.args.scheduled {
-            Box::pin(self.check_turn()).await?;
+            Box::pin(self.ensure_responsible()).await?;
         }
-        if self.queue.borrow().len() >= WAITING_MAX {
-            sleep(PAUSE).await;
+        if self.queue.borrow().len() >= QUEUED_SEGMENTS_MAX {
+            sleep(RETRY_DELAY).await;
             return Ok(true);
         }
         // Before the log is requested: temporary files, which may be on the same disk, need the same space.
-        log_retention::make_room(&self.args.to, 0, self.args.bounds.old_log(), self.context.output).await?;
+        log_retention::ensure_space(&self.args.to, 0, self.args.bounds.old_log(), self.context.output).await?;
         let at = self.position.borrow().clone();
         let Some(at) = at else {
-            let found = self.find().await?;
+            let found = self.resume_position().await?;
             self.position.replace(Some(found));
             return Ok(true);
         };
         // The metric is about the log of the cluster, which a second copy must not hide.
-        let kept = if self.is_of_cluster().await? { self.kept.get() } else { 0 };
-        let next = at.next(kept, every, self.context).await?;
+        let kept = if self.is_primary_copy().await? { self.archived_index.get() } else { 0 };
+        let next = at.fetch_next(kept, every, self.context).await?;
         self.health.reading.clear();
         match next {
-            Next::Nothing => return Ok(false),
-            Next::Gone => {
+            FetchOutcome::UpToDate => return Ok(false),
+            FetchOutcome::Gone => {
                 // The newest archive may reach further than the segments. If it does not, a new archive is made.
-                self.gone.set(at.index + 1);
+                self.purged_index.set(at.index + 1);
                 self.position.replace(None);
             }
-            Next::Segment(facts, file) => {
-                self.position.replace(Some(Position::behind(&facts)));
-                self.queue.borrow_mut().push_back(Waiting { facts: *facts, file, continues: !at.previous.is_empty() });
-                self.came.notify_one();
+            FetchOutcome::Segment(facts, file) => {
+                self.position.replace(Some(Position::after(&facts)));
+                self.queue.borrow_mut().push_back(QueuedSegment {
+                    facts: *facts,
+                    file,
+                    continues: !at.previous_id.is_empty(),
+                });
+                self.segment_queued.notify_one();
             }
         }
         Ok(true)
@@ -249,98 +256,102 @@ impl Follower<'_> {
 
     /// Finds the position to continue from: after the newest segment, if the node still has the following entries, otherwise after the
     /// newest archive. If there is no archive, one is made.
-    async fn find(&self) -> anyhow::Result<Position> {
+    async fn resume_position(&self) -> anyhow::Result<Position> {
         if let Some(waiting) = self.queue.borrow().back()
-            && waiting.facts.last >= self.gone.get()
+            && waiting.facts.last >= self.purged_index.get()
         {
-            return Ok(Position::behind(&waiting.facts));
+            return Ok(Position::after(&waiting.facts));
         }
         let status: ClusterStatus = self.context.client.get("/v1/cluster/status").await?;
-        let (place, output) = (&self.args.to, self.context.output);
+        let (destination, output) = (&self.args.to, self.context.output);
         // A directory is created with its first archive.
-        let is_new = place.path().is_some_and(|dir| !dir.exists());
-        let list = self.health.reading.unless_quick(Box::pin(listing::all(place, output)), output);
+        let is_new = destination.path().is_some_and(|dir| !dir.exists());
+        let list = self.health.reading.set_while_overdue(Box::pin(listing::all(destination, output)), output);
         let (archives, segments) = if is_new { (Vec::new(), Vec::new()) } else { list.await? };
-        let is_ours = |cluster: &str, last: u64| cluster == status.cluster_id && last >= self.gone.get();
+        let is_ours = |cluster: &str, last: u64| cluster == status.cluster_id && last >= self.purged_index.get();
         let newest = archives.into_iter().find(|archive| is_ours(&archive.cluster_id, archive.index));
         let Some(newest) = newest else {
-            let mut save =
-                Save::to_shelf(place.clone(), self.args.recipients.clone(), false, self.args.konsuld.clone());
+            let mut save = SaveOptions::for_destination(
+                destination.clone(),
+                self.args.recipients.clone(),
+                false,
+                self.args.konsuld.clone(),
+            );
             save.old_log = Some(self.args.bounds.old_log());
             let saved = save::archive(&save, self.args.check_settings, self.context).await?.done()?.archive;
-            self.kept.set(saved.index);
-            return Ok(Position { index: saved.index, epoch: saved.epoch, previous: String::new() });
+            self.archived_index.set(saved.index);
+            return Ok(Position { index: saved.index, epoch: saved.epoch, previous_id: String::new() });
         };
         let usable = segments.into_iter().filter(|segment| is_ours(&segment.cluster_id, segment.last));
         let last = usable.filter(|segment| segment.epoch == newest.epoch).max_by_key(|segment| segment.last);
         let at = match last {
             // An archive that was saved while the log was not kept leaves no gap.
-            Some(last) => Position { index: last.last, epoch: last.epoch, previous: last.id },
-            None => Position { index: newest.index, epoch: newest.epoch, previous: String::new() },
+            Some(last) => Position { index: last.last, epoch: last.epoch, previous_id: last.id },
+            None => Position { index: newest.index, epoch: newest.epoch, previous_id: String::new() },
         };
-        self.kept.set(at.index);
+        self.archived_index.set(at.index);
         Ok(at)
     }
 
     /// Writes the segments to their destination, in order, until the end. With `--once`, an error ends it.
-    async fn keep(&self) -> anyhow::Result<()> {
+    async fn write_loop(&self) -> anyhow::Result<()> {
         let output = self.context.output;
         loop {
             let next = self.queue.borrow_mut().pop_front();
             let Some(waiting) = next else {
-                if self.is_over.get() {
+                if self.is_stopping.get() {
                     // Even if no segment was written, another bound may apply than in the last run.
                     if self.args.once {
                         self.maintain().await;
                     }
                     return Ok(());
                 }
-                self.came.notified().await;
+                self.segment_queued.notified().await;
                 continue;
             };
-            match self.health.writing.unless_quick(Box::pin(self.put(&waiting)), output).await {
+            match self.health.writing.set_while_overdue(Box::pin(self.write_segment(&waiting)), output).await {
                 Ok(()) => {
-                    self.kept.set(waiting.facts.last);
+                    self.archived_index.set(waiting.facts.last);
                     self.health.writing.clear();
-                    self.look_after(waiting.facts.bytes).await;
+                    self.maintain_if_due(waiting.facts.bytes).await;
                 }
                 Err(error) if self.args.once || self.needs_new_keys(&error) => return Err(error),
                 Err(error) => {
                     self.health.writing.set(format!("{error:#}"), output);
                     self.queue.borrow_mut().push_front(waiting);
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
     /// Maintains the log after a number of new segments, or earlier if they are large. `bytes`: the size of the newest one.
-    async fn look_after(&self, bytes: u64) {
-        self.unseen.set(self.unseen.get() + 1);
-        self.unseen_bytes.set(self.unseen_bytes.get().saturating_add(bytes));
-        let is_large = self.unseen_bytes.get() >= self.args.bounds.new_bytes_max(&self.args.to);
-        if is_large || self.unseen.get() >= UPKEEP_EVERY {
+    async fn maintain_if_due(&self, bytes: u64) {
+        self.new_segments.set(self.new_segments.get() + 1);
+        self.new_bytes.set(self.new_bytes.get().saturating_add(bytes));
+        let is_large = self.new_bytes.get() >= self.args.bounds.new_bytes_max(&self.args.to);
+        if is_large || self.new_segments.get() >= SEGMENTS_PER_MAINTENANCE {
             self.maintain().await;
         }
     }
 
     /// Removes or bundles old segments. A failure does not stop the writing of new ones.
     async fn maintain(&self) {
-        self.unseen.set(0);
-        self.unseen_bytes.set(0);
+        self.new_segments.set(0);
+        self.new_bytes.set(0);
         if let Err(error) = log_retention::run(&self.args.to, self.args.bounds, self.context).await {
             self.context.output.warn(&format!("old log segments were not removed: {error:#}"));
         }
     }
 
-    async fn put(&self, waiting: &Waiting) -> anyhow::Result<()> {
+    async fn write_segment(&self, waiting: &QueuedSegment) -> anyhow::Result<()> {
         let old_log = self.args.bounds.old_log();
-        log_retention::make_room(&self.args.to, waiting.facts.bytes, old_log, self.context.output).await?;
-        let name = listing::segment_name(&waiting.facts, !self.args.recipients.is_nobody())?;
-        let name = if waiting.continues { listing::continuing(&name) } else { name };
-        let mut draft = Draft::of_shelf(&self.args.to, name, self.context.output).await?;
+        log_retention::ensure_space(&self.args.to, waiting.facts.bytes, old_log, self.context.output).await?;
+        let name = listing::segment_name(&waiting.facts, !self.args.recipients.is_empty())?;
+        let name = if waiting.continues { listing::mark_continuation(&name) } else { name };
+        let mut draft = Draft::for_destination(&self.args.to, name, self.context.output).await?;
         let bytes = std::fs::read(waiting.file.path()).context("read a temporary file")?;
-        if self.args.recipients.is_nobody() {
+        if self.args.recipients.is_empty() {
             draft.write(&bytes)?;
         } else {
             let mut encrypting = self.args.recipients.encrypt(draft.handle()?)?;

@@ -6,7 +6,7 @@ use konsul_api::archive::{SEGMENT_HEADER, SegmentInfo};
 use std::time::Duration;
 
 /// Maximum time until a node closes a segment.
-const EVERY_MAX: Duration = Duration::from_secs(60);
+const SEGMENT_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// A position in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,53 +15,58 @@ pub(crate) struct Position {
     /// Number of forced recoveries of the cluster up to this position.
     pub(crate) epoch: u32,
     /// The id of the preceding segment. Empty if there is none.
-    pub(crate) previous: String,
+    pub(crate) previous_id: String,
 }
 
 /// The response of the node.
-pub(crate) enum Next {
+pub(crate) enum FetchOutcome {
     Segment(Box<SegmentInfo>, Scratch),
     /// No entries were written after the position.
-    Nothing,
+    UpToDate,
     /// The node no longer has these entries, or the cluster was recovered by force in the meantime.
     Gone,
 }
 
 impl Position {
-    pub(crate) fn behind(facts: &SegmentInfo) -> Self {
-        Self { index: facts.last, epoch: facts.epoch, previous: facts.id.clone() }
+    pub(crate) fn after(facts: &SegmentInfo) -> Self {
+        Self { index: facts.last, epoch: facts.epoch, previous_id: facts.id.clone() }
     }
 
-    /// Requests the segment after this position. `kept` is the last entry that was written to the destination, for the metrics; 0 reports
+    /// Requests the segment after this position. `archived_index` is the last entry that was written to the destination, for the metrics; 0 reports
     /// none.
-    pub(crate) async fn next(&self, kept: u64, every: Duration, context: &Context) -> anyhow::Result<Next> {
-        let every = every.min(EVERY_MAX);
+    pub(crate) async fn fetch_next(
+        &self,
+        archived_index: u64,
+        every: Duration,
+        context: &Context,
+    ) -> anyhow::Result<FetchOutcome> {
+        let every = every.min(SEGMENT_INTERVAL_MAX);
         let path = Path::new("/v1/cluster/log")
             .with("after", &self.index)
             .with("epoch", &self.epoch)
-            .with("previous", &self.previous)
-            .with("kept", &kept)
-            .with("every", &duration::query(every));
-        let mut answer = context.client.send(&ApiRequest::get(path).patient(every * 3)).await?;
-        match answer.status.as_u16() {
-            404 => return Ok(Next::Gone),
+            .with("previous", &self.previous_id)
+            .with("kept", &archived_index)
+            .with("every", &duration::to_query(every));
+        let mut response = context.client.send(&ApiRequest::get(path).extend_timeout(every * 3)).await?;
+        match response.status.as_u16() {
+            404 => return Ok(FetchOutcome::Gone),
             409 => {
-                let error = answer.into_error().await;
+                let error = response.into_error().await;
                 return Err(unmet(error.to_string()));
             }
-            _ if !answer.status.is_success() => return Err(answer.into_error().await.into()),
+            _ if !response.status.is_success() => return Err(response.into_error().await.into()),
             _ => {}
         }
-        let Some(told) = answer.header(SEGMENT_HEADER).map(str::to_owned) else {
-            answer.bytes().await?;
-            return Ok(Next::Nothing);
+        let Some(reported) = response.header(SEGMENT_HEADER).map(str::to_owned) else {
+            response.bytes().await?;
+            return Ok(FetchOutcome::UpToDate);
         };
         let facts: SegmentInfo =
-            serde_json::from_str(&told).context("the response names a segment in an unknown form")?;
+            serde_json::from_str(&reported).context("the response names a segment in an unknown form")?;
         let mut file = Scratch::create()?;
-        while let Some(chunk) = answer.chunk().await? {
+        while let Some(chunk) = response.chunk().await? {
             file.write(&chunk)?;
         }
-        Ok(Next::Segment(Box::new(facts), file))
+        Ok(FetchOutcome::Segment(Box::new(facts), file))
     }
 }

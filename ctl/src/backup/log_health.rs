@@ -4,7 +4,7 @@ use super::{SettingsCheck, archive::age::Recipients, destination::location::Loca
 use crate::{
     client::ClientError,
     context::Context,
-    exit::{Exit, Stopped},
+    exit::{Exit, ExitError},
     output::Output,
 };
 use konsul_api::{archive::BackupKind, cluster::ClusterStatus};
@@ -12,7 +12,7 @@ use std::{cell::RefCell, convert::Infallible, pin::pin, time::Duration};
 use tokio::time::{sleep, timeout};
 
 /// A destination that takes longer for a segment or a list has failed, although the request to a bucket is repeated for minutes.
-const SLOW: Duration = Duration::from_secs(45);
+const SLOW_THRESHOLD: Duration = Duration::from_secs(45);
 
 /// The present failure of one half of the command.
 #[derive(Default)]
@@ -32,21 +32,21 @@ impl Fault {
     }
 
     /// Waits for an operation on the destination, and counts it as a failure while it is overdue.
-    pub(crate) async fn unless_quick<T>(&self, operation: impl Future<Output = T>, output: Output) -> T {
+    pub(crate) async fn set_while_overdue<T>(&self, operation: impl Future<Output = T>, output: Output) -> T {
         let mut operation = pin!(operation);
-        if let Ok(done) = timeout(SLOW, &mut operation).await {
+        if let Ok(done) = timeout(SLOW_THRESHOLD, &mut operation).await {
             return done;
         }
-        self.set(format!("the backup destination has not answered for {SLOW:?}"), output);
+        self.set(format!("the backup destination has not answered for {SLOW_THRESHOLD:?}"), output);
         operation.await
     }
 }
 
 /// Returns whether an error only means that the node or its leader is away. The cluster reports that itself.
 pub(crate) fn is_outage(error: &anyhow::Error) -> bool {
-    let is_away = |error: &ClientError| error.is_silence() || error.is_leaderless() || error.status() == Some(503);
+    let is_away = |error: &ClientError| error.is_unresponsive() || error.is_leaderless() || error.status() == Some(503);
     error.chain().filter_map(|cause| cause.downcast_ref()).any(is_away)
-        || error.downcast_ref::<Stopped>().is_some_and(|stopped| stopped.exit == Exit::Leaderless)
+        || error.downcast_ref::<ExitError>().is_some_and(|stopped| stopped.exit == Exit::Leaderless)
 }
 
 /// The failures of both halves.
@@ -55,12 +55,12 @@ pub(crate) struct LogHealth {
     pub(crate) reading: Fault,
     pub(crate) writing: Fault,
     /// The ids of the cluster and the node for which the settings are recorded.
-    announced: RefCell<Option<(String, u64)>>,
+    settings_reported_for: RefCell<Option<(String, u64)>>,
 }
 
 impl LogHealth {
     /// Reports the settings once for each membership of the node. A repetition would replace the newer ones that the daily backup has read.
-    pub(crate) async fn announce(
+    pub(crate) async fn report_settings(
         &self,
         to: &Location,
         recipients: &Recipients,
@@ -68,9 +68,9 @@ impl LogHealth {
     ) -> anyhow::Result<()> {
         let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
         let member = Some((status.cluster_id, status.node.id));
-        let is_known = *self.announced.borrow() == member;
-        if !is_known && scheduled_node::announce(BackupKind::Log, to, recipients, context).await {
-            self.announced.replace(member);
+        let is_known = *self.settings_reported_for.borrow() == member;
+        if !is_known && scheduled_node::report_settings(BackupKind::Log, to, recipients, context).await {
+            self.settings_reported_for.replace(member);
         }
         Ok(())
     }
@@ -93,7 +93,7 @@ impl LogHealth {
                 };
                 resolved.retain(|other| *other != kind);
                 // The journal has the failure itself, and the next round repeats the report.
-                if report::tell_causes(kind, causes, context).await.is_ok() && causes.is_empty() {
+                if report::send_causes(kind, causes, context).await.is_ok() && causes.is_empty() {
                     resolved.push(kind);
                 }
             }
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn a_missing_leader_is_no_failure_of_the_archived_log_but_a_full_disk_is() {
-        assert!(is_outage(&Stopped::because(Exit::Leaderless, "no leader").context("save")));
+        assert!(is_outage(&ExitError::with_code(Exit::Leaderless, "no leader").context("save")));
         assert!(is_outage(&ClientError::Unreachable(Vec::new()).into()));
         assert!(!is_outage(&anyhow::anyhow!("the disk is nearly full")));
     }

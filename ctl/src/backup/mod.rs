@@ -18,7 +18,7 @@ pub(crate) mod weekly_test;
 use std::time::Duration;
 
 /// Timeout of building or restoring an archive. For a large state, minutes pass before the first byte of the response.
-const PATIENCE: Duration = Duration::from_secs(1800);
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Returns the mistakes in `backup.conf`, or `None` if this user cannot read it. The file contains options, so only the command line can
 /// judge it.

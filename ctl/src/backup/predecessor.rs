@@ -2,10 +2,10 @@
 
 use super::{
     archive::{
-        age::Readable,
+        age::ArchiveFile,
         daemon::{self, Konsuld},
     },
-    destination::{backup_index, listing::Shelved, location::Location},
+    destination::{backup_index, listing::StoredArchive, location::Location},
 };
 use crate::{context::Context, exit::unmet, shell};
 use konsul_api::kv::NOTIFICATIONS;
@@ -15,48 +15,48 @@ use serde_json::Value;
 #[derive(Debug)]
 pub(crate) struct Predecessor {
     cluster_id: String,
-    place: Location,
+    destination: Location,
 }
 
 impl Predecessor {
     /// Returns the latest such cluster. Clusters that save to one destination at the same time are not predecessors.
-    pub(crate) fn of(chosen: &str, archives: &[Shelved], place: &Location) -> Option<Self> {
+    pub(crate) fn find(chosen: &str, archives: &[StoredArchive], destination: &Location) -> Option<Self> {
         let times = |id: &str| -> Vec<u64> {
-            archives.iter().filter(|archive| archive.cluster_id == id).map(Shelved::created_ms).collect()
+            archives.iter().filter(|archive| archive.cluster_id == id).map(StoredArchive::created_ms).collect()
         };
         let began_ms = times(chosen).into_iter().min()?;
         let others = backup_index::clusters(archives).into_iter().filter(|id| *id != chosen);
         let ends = others.filter_map(|id| Some((times(id).into_iter().max()?, id)));
         let (_, id) = ends.filter(|(ended_ms, _)| *ended_ms <= began_ms).max()?;
-        Some(Self { cluster_id: id.to_owned(), place: place.clone() })
+        Some(Self { cluster_id: id.to_owned(), destination: destination.clone() })
     }
 
     /// Refuses the chosen archive if it has no key of a user. Otherwise only names the predecessor, in a command with these `options`.
     pub(crate) fn check(
         &self,
-        chosen: &Readable,
+        chosen: &ArchiveFile,
         options: &str,
         konsuld: &Konsuld,
         context: &Context,
     ) -> anyhow::Result<()> {
-        let Self { cluster_id, place } = self;
+        let Self { cluster_id, destination } = self;
         let advice = format!(
             "For the earlier cluster there, use `konsulctl snapshot restore {} --allow-cluster-change --of-cluster \
              {cluster_id}{options}`",
-            shell::quoted(&place.to_string())
+            shell::quoted(&destination.to_string())
         );
         let facts = konsuld.inspect(chosen)?;
         if facts.keys <= 1 {
-            let keys: Vec<Value> = daemon::answer(konsuld.archive("keys", chosen)?.arg(""))?;
+            let keys: Vec<Value> = daemon::run_json(konsuld.archive_command("keys", chosen)?.arg(""))?;
             if keys.iter().all(|entry| entry["key"] == NOTIFICATIONS) {
                 return Err(unmet(format!(
-                    "the backup of this cluster in {place} has no keys; nothing was changed. {advice}. For the empty \
+                    "the backup of this cluster in {destination} has no keys; nothing was changed. {advice}. For the empty \
                      one, name the cluster {} instead",
                     facts.cluster_id
                 )));
             }
         }
-        context.output.note(&format!("Note: this is the backup of the current cluster in {place}. {advice}"));
+        context.output.note(&format!("Note: this is the backup of the current cluster in {destination}. {advice}"));
         Ok(())
     }
 }

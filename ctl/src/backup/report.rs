@@ -1,6 +1,6 @@
 //! Reports backups and their failures to the cluster, and reads these reports. The cluster decides which of them are problems.
 
-use crate::{backup_conf::BackupConf, client::ApiRequest, cluster::host_settings::BACKUP, context::Context};
+use crate::{backup_conf::BackupConf, client::ApiRequest, cluster::host_settings::BACKUP_PATH, context::Context};
 use anyhow::Context as _;
 use konsul_api::{
     archive::{BackupKind, BackupReport, BackupStatus},
@@ -11,8 +11,8 @@ use konsul_api::{
 const CAUSE_CHARS_MAX: usize = 500;
 
 /// Reports a backup or a test restore that has succeeded.
-pub(crate) async fn tell(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
-    let told = async {
+pub(crate) async fn send_success(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
+    let reported = async {
         if !(report.on_shelf && is_second_copy(context).await?) {
             return send(report, context).await;
         }
@@ -20,7 +20,7 @@ pub(crate) async fn tell(report: &BackupReport, context: &Context) -> anyhow::Re
         send(&BackupReport { on_shelf: false, ..report.clone() }, context).await?;
         resolve(report.kind, context).await
     };
-    told.await.context("the operation succeeded, but the report to the cluster failed")
+    reported.await.context("the operation succeeded, but the report to the cluster failed")
 }
 
 /// Returns whether this host keeps backups in addition to those of the leader.
@@ -34,7 +34,7 @@ pub(crate) async fn is_second_copy(context: &Context) -> anyhow::Result<bool> {
 
 /// Reports a failure to the answering node, which counts it. With an error, it is also a problem until the job succeeds: that suits the
 /// backup destination, but no single file. If the report fails too, the caller still prints the original failure.
-pub(crate) async fn tell_failure(kind: BackupKind, error: Option<&anyhow::Error>, context: &Context) {
+pub(crate) async fn send_failure(kind: BackupKind, error: Option<&anyhow::Error>, context: &Context) {
     let cause = error.map(|error| format!("{error:#}")).unwrap_or_default();
     if let Err(error) = fail(kind, &cause, context).await {
         context.output.warn(&format!("the failure could not be reported to the node: {error:#}"));
@@ -53,26 +53,26 @@ pub(crate) async fn resolve(kind: BackupKind, context: &Context) -> anyhow::Resu
 }
 
 /// Reports a failure with these causes. An empty list ends the failure.
-pub(crate) async fn tell_causes(kind: BackupKind, causes: &[String], context: &Context) -> anyhow::Result<()> {
+pub(crate) async fn send_causes(kind: BackupKind, causes: &[String], context: &Context) -> anyhow::Result<()> {
     if causes.is_empty() { resolve(kind, context).await } else { fail(kind, &causes.join("; "), context).await }
 }
 
 async fn send(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
-    let mut told: Result<BackupStatus, _> = context.client.json(&ApiRequest::put(BACKUP).json(report)?).await;
+    let mut reported: Result<BackupStatus, _> = context.client.json(&ApiRequest::put(BACKUP_PATH).json(report)?).await;
     // A node that still runs an earlier version knows no cause or destination, but it counts the report.
-    if told.as_ref().is_err_and(|error| error.status() == Some(400)) {
+    if reported.as_ref().is_err_and(|error| error.status() == Some(400)) {
         let plain = BackupReport { cause: String::new(), destination: None, restorable: None, ..report.clone() };
-        told = context.client.json(&ApiRequest::put(BACKUP).json(&plain)?).await;
+        reported = context.client.json(&ApiRequest::put(BACKUP_PATH).json(&plain)?).await;
     }
-    Ok(told.map(drop)?)
+    Ok(reported.map(drop)?)
 }
 
 /// Returns the previous reports.
-pub(crate) async fn told(context: &Context) -> anyhow::Result<BackupStatus> {
-    Ok(context.client.get(BACKUP).await?)
+pub(crate) async fn cluster_status(context: &Context) -> anyhow::Result<BackupStatus> {
+    Ok(context.client.get(BACKUP_PATH).await?)
 }
 
 /// Returns the reports that the answering node has, also without a leader.
-pub(crate) async fn known_here(context: &Context) -> anyhow::Result<BackupStatus> {
+pub(crate) async fn local_status(context: &Context) -> anyhow::Result<BackupStatus> {
     Ok(context.client.get("/v1/cluster/backup?stale").await?)
 }

@@ -1,14 +1,14 @@
 //! Sends an archive to the cluster, which verifies it and replaces its state.
 
 use super::{
-    PATIENCE,
-    archive::{age::Readable, consul, daemon::Konsuld, format::Format},
-    save::leaderless,
+    ARCHIVE_TIMEOUT,
+    archive::{age::ArchiveFile, consul, daemon::Konsuld, format::Format},
+    save::map_leaderless_error,
 };
 use crate::{
-    client::{Answer, ApiRequest, ClientError},
+    client::{ApiRequest, ApiResponse, ClientError},
     context::Context,
-    exit::{Exit, Stopped, unmet},
+    exit::{Exit, ExitError, unmet},
     path,
 };
 use anyhow::Context as _;
@@ -16,18 +16,18 @@ use konsul_api::archive::RestoreResponse;
 use serde::{Serialize, de::DeserializeOwned};
 use std::path::Path;
 
-const ARCHIVE: &str = "/v1/cluster/archive";
+const ARCHIVE_PATH: &str = "/v1/cluster/archive";
 
 /// The confirmation and safety options of a restore.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct How {
+pub(crate) struct RestoreOptions {
     pub(crate) yes: bool,
     pub(crate) dry_run: bool,
     pub(crate) allow_cluster_change: bool,
     pub(crate) allow_datacenter_change: bool,
 }
 
-impl How {
+impl RestoreOptions {
     /// Returns the options that a suggested command repeats, each after a space. Another state needs a new confirmation.
     pub(crate) fn repeated_options(self) -> String {
         let flags = [(self.allow_datacenter_change, " --allow-datacenter-change"), (self.dry_run, " --dry-run")];
@@ -38,53 +38,55 @@ impl How {
 /// The archive that replaced the state of the cluster.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-pub(crate) enum Restored {
+pub(crate) enum RestoredArchive {
     Konsul(Box<RestoreResponse>),
     Consul(consul::Archive),
 }
 
 /// Replaces the state of the cluster without asking for confirmation.
-pub(crate) async fn replace(
-    from: &Readable,
-    how: How,
+pub(crate) async fn replace_state(
+    from: &ArchiveFile,
+    how: RestoreOptions,
     konsuld: &Konsuld,
     context: &Context,
-) -> anyhow::Result<Restored> {
+) -> anyhow::Result<RestoredArchive> {
     Ok(match from.format()? {
-        Format::Konsul => Restored::Konsul(Box::new(Box::pin(send_whole(from, how, konsuld, context)).await?)),
+        Format::Konsul => {
+            RestoredArchive::Konsul(Box::new(Box::pin(send_full_archive(from, how, konsuld, context)).await?))
+        }
         Format::Consul => {
             let archive = consul::verify(from)?;
             upload("/v1/snapshot".into(), &from.path(), archive.file_bytes, context).await?.bytes().await?;
-            Restored::Consul(archive)
+            RestoredArchive::Consul(archive)
         }
     })
 }
 
 /// Sends an archive that replaces all keys. Adds the names of both datacenters, which a server before 0.5.0 does not return.
-pub(crate) async fn send_whole(
-    archive: &Readable,
-    how: How,
+pub(crate) async fn send_full_archive(
+    archive: &ArchiveFile,
+    how: RestoreOptions,
     konsuld: &Konsuld,
     context: &Context,
 ) -> anyhow::Result<RestoreResponse> {
-    let mut answer: RestoreResponse = send(ARCHIVE.into(), archive, how, context).await?;
-    if answer.datacenter.is_empty() {
+    let mut response: RestoreResponse = send(ARCHIVE_PATH.into(), archive, how, context).await?;
+    if response.datacenter.is_empty() {
         let add_names = async {
-            answer.archive.maker.datacenter = konsuld.inspect(archive)?.maker.datacenter;
-            [answer.datacenter] = context.client.get::<[String; 1]>("/v1/catalog/datacenters").await?;
+            response.archive.maker.datacenter = konsuld.inspect(archive)?.maker.datacenter;
+            [response.datacenter] = context.client.get::<[String; 1]>("/v1/catalog/datacenters").await?;
             anyhow::Ok(())
         };
         if let Err(error) = add_names.await {
             context.output.warn(&format!("Note: it is unknown whether the archive is of this datacenter: {error:#}"));
         }
     }
-    Ok(answer)
+    Ok(response)
 }
 
 pub(crate) async fn send<T: DeserializeOwned>(
     path: path::Path,
-    archive: &Readable,
-    how: How,
+    archive: &ArchiveFile,
+    how: RestoreOptions,
     context: &Context,
 ) -> anyhow::Result<T> {
     let path = path
@@ -93,8 +95,8 @@ pub(crate) async fn send<T: DeserializeOwned>(
         .flag("allow-datacenter-change", how.allow_datacenter_change);
     let file = archive.path();
     let length = std::fs::metadata(&file).with_context(|| format!("read {}", file.display()))?.len();
-    let answer = upload(path, &file, length, context).await.map_err(refused)?;
-    Ok(answer.json().await?)
+    let response = upload(path, &file, length, context).await.map_err(explain_rejection)?;
+    Ok(response.json().await?)
 }
 
 /// Sends an archive to the cluster, and shows the progress.
@@ -103,19 +105,19 @@ pub(crate) async fn upload<'a>(
     file: &Path,
     length: u64,
     context: &'a Context,
-) -> Result<Answer<'a>, ClientError> {
+) -> Result<ApiResponse<'a>, ClientError> {
     let bar = context.output.progress(Some(length));
-    let request = ApiRequest::put(path).file(file.to_owned(), length, bar.clone()).patient(PATIENCE);
-    let answer = context.client.ask(&request).await;
+    let request = ApiRequest::put(path).file(file.to_owned(), length, bar.clone()).extend_timeout(ARCHIVE_TIMEOUT);
+    let response = context.client.send_ok(&request).await;
     bar.finish_and_clear();
-    answer
+    response
 }
 
-fn refused(error: ClientError) -> anyhow::Error {
+fn explain_rejection(error: ClientError) -> anyhow::Error {
     match error.status() {
-        Some(400) => Stopped::because(Exit::Damaged, error.to_string()),
+        Some(400) => ExitError::with_code(Exit::Damaged, error.to_string()),
         Some(404) => unmet(format!("{error}; the server needs version 0.5.0 or newer for --only")),
         Some(409) => unmet(error.to_string()),
-        Some(_) | None => leaderless(error, ""),
+        Some(_) | None => map_leaderless_error(error, ""),
     }
 }

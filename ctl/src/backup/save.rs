@@ -1,9 +1,9 @@
 //! Saves an archive, and verifies the bytes on disk before it gets its name.
 
 use super::{
-    PATIENCE, SettingsCheck,
+    ARCHIVE_TIMEOUT, SettingsCheck,
     archive::{
-        age::{Readable, Recipients},
+        age::{ArchiveFile, Recipients},
         consul,
         daemon::Konsuld,
         format::Format,
@@ -13,7 +13,7 @@ use super::{
         draft::Draft,
         listing,
         location::Location,
-        log_retention::{self, OldLog},
+        log_retention::{self, OldLogPolicy},
         read_back,
     },
     report,
@@ -23,9 +23,9 @@ use super::{
 use crate::{
     backup_conf::{BackupConf, FILE},
     checksum::Checksum,
-    client::{Answer, ApiRequest, ClientError},
+    client::{ApiRequest, ApiResponse, ClientError},
     context::Context,
-    exit::{Exit, Stopped, usage},
+    exit::{Exit, ExitError, usage},
     file::Scratch,
     path,
 };
@@ -44,7 +44,7 @@ use std::{
 
 /// The options of `konsulctl snapshot save`, whose help explains them.
 #[derive(Debug, Default)]
-pub(crate) struct Save {
+pub(crate) struct SaveOptions {
     pub(crate) file: Option<PathBuf>,
     pub(crate) to: Option<Location>,
     pub(crate) scheduled: bool,
@@ -54,7 +54,7 @@ pub(crate) struct Save {
     pub(crate) format: Format,
     pub(crate) recipients: Recipients,
     /// If present, fail instead of filling the disk of a node. This is what happens to old log there.
-    pub(crate) old_log: Option<OldLog>,
+    pub(crate) old_log: Option<OldLogPolicy>,
     /// Whether a rollback saves the state that it is about to replace.
     pub(crate) is_before_rollback: bool,
     /// The directory for the test restore, instead of that for temporary files.
@@ -64,7 +64,7 @@ pub(crate) struct Save {
 
 /// The properties of a saved archive.
 #[derive(Debug, Serialize)]
-pub(crate) struct Saved {
+pub(crate) struct SavedArchive {
     pub(crate) file: String,
     /// Whether it was restored as a test.
     pub(crate) verified: bool,
@@ -80,91 +80,91 @@ pub(crate) struct Saved {
     pub(crate) archive: ArchiveInfo,
 }
 
-impl Save {
+impl SaveOptions {
     /// Returns whether the archive goes to the backup destination, and is neither a single file nor an extra copy.
     fn is_backup(&self) -> bool {
-        self.to.as_ref().is_some_and(|place| !place.is_extra())
+        self.to.as_ref().is_some_and(|location| !location.is_extra_copy())
     }
 
     /// Saves into a directory or bucket of archives. The archive is restored as a test first.
-    pub(crate) fn to_shelf(place: Location, recipients: Recipients, report: bool, konsuld: Konsuld) -> Self {
-        Self { to: Some(place), verify: true, report, recipients, konsuld, ..Self::default() }
+    pub(crate) fn for_destination(location: Location, recipients: Recipients, report: bool, konsuld: Konsuld) -> Self {
+        Self { to: Some(location), verify: true, report, recipients, konsuld, ..Self::default() }
     }
 }
 
 /// Saves an archive. With `--report`, the node counts a failure.
 pub(crate) async fn archive(
-    save: &Save,
+    save: &SaveOptions,
     check_settings: SettingsCheck,
     context: &Context,
-) -> anyhow::Result<Outcome<Saved>> {
+) -> anyhow::Result<Outcome<SavedArchive>> {
     if save.to.is_some() {
-        judge_settings(save, check_settings, context).await;
+        warn_about_settings(save, check_settings, context).await;
     }
     let done = attempt(save, context).await;
     if let Err(error) = &done
         && save.report
     {
-        report::tell_failure(BackupKind::Saved, save.is_backup().then_some(error), context).await;
+        report::send_failure(BackupKind::Saved, save.is_backup().then_some(error), context).await;
     }
     done
 }
 
 /// Prints what is wrong with the settings of this host. They stop no backup, but the daily one reports them.
-async fn judge_settings(save: &Save, check_settings: SettingsCheck, context: &Context) {
-    if save.recipients.is_unspecified() && BackupConf::read().is_hidden() {
+async fn warn_about_settings(save: &SaveOptions, check_settings: SettingsCheck, context: &Context) {
+    if save.recipients.is_unspecified() && BackupConf::read().is_unreadable() {
         context.output.warn(&format!("Note: this user may not read {FILE}, so the archive is not encrypted"));
     }
     let Some(mistakes) = check_settings() else { return };
     mistakes.iter().for_each(|mistake| context.output.warn(&format!("{FILE}: {mistake}")));
     if save.scheduled
-        && let Err(error) = report::tell_causes(BackupKind::Settings, &mistakes, context).await
+        && let Err(error) = report::send_causes(BackupKind::Settings, &mistakes, context).await
         && !mistakes.is_empty()
     {
         context.output.warn(&format!("these mistakes could not be reported to the node: {error:#}"));
     }
 }
 
-async fn attempt(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved>> {
+async fn attempt(save: &SaveOptions, context: &Context) -> anyhow::Result<Outcome<SavedArchive>> {
     let recipients = match &save.to {
-        Some(place) => place.recipients(&save.recipients, context.output)?,
+        Some(location) => location.recipients(&save.recipients, context.output)?,
         None => save.recipients.clone(),
     };
-    let encrypted = !recipients.is_nobody();
+    let encrypted = !recipients.is_empty();
     let target = save.to.clone().unwrap_or_else(|| Location::Path(save.file.clone().unwrap_or_default()));
     if save.scheduled {
-        scheduled_node::announce(BackupKind::Saved, &target, &recipients, context).await;
-        if let Some(why) = scheduled_node::other_host(BackupKind::Saved, &target, context).await? {
+        scheduled_node::report_settings(BackupKind::Saved, &target, &recipients, context).await;
+        if let Some(why) = scheduled_node::skip_reason(BackupKind::Saved, &target, context).await? {
             return Ok(Outcome::Skipped(why));
         }
     }
     // A pipe is opened before the server is asked, because its reader waits for an end of the stream even if the request fails.
-    let opened = save.file.as_deref().map(|file| Draft::of_file(file, context.output)).transpose()?;
+    let opened = save.file.as_deref().map(|file| Draft::for_file(file, context.output)).transpose()?;
     let began = Instant::now();
-    let (answer, facts) = request(save, context).await?;
-    let old_log = save.old_log.or_else(|| save.scheduled.then(OldLog::of_services));
-    if let (Some(old_log), Some(place)) = (old_log, &save.to) {
-        log_retention::make_room(place, facts.bytes, old_log, context.output).await?;
+    let (response, facts) = request(save, context).await?;
+    let old_log = save.old_log.or_else(|| save.scheduled.then(OldLogPolicy::of_services));
+    if let (Some(old_log), Some(location)) = (old_log, &save.to) {
+        log_retention::ensure_space(location, facts.bytes, old_log, context.output).await?;
     }
     let mut draft = match (opened, &save.to) {
         (Some(draft), _) => draft,
-        (None, Some(place)) => {
+        (None, Some(location)) => {
             let name = listing::name(&facts, encrypted)?;
-            let name = if save.is_before_rollback { listing::before_rollback(&name) } else { name };
-            Draft::of_shelf(place, name, context.output).await?
+            let name = if save.is_before_rollback { listing::mark_before_rollback(&name) } else { name };
+            Draft::for_destination(location, name, context.output).await?
         }
         (None, None) => return Err(usage("specify a FILE, or a destination with --to")),
     };
     // No key is needed to test an encrypted archive: a temporary file without a name gets the same bytes as `age`.
     let mut plain = (encrypted && save.verify).then(Scratch::create).transpose()?;
-    receive(answer, &mut draft, &recipients, plain.as_mut(), &facts, context).await?;
+    receive(response, &mut draft, &recipients, plain.as_mut(), &facts, context).await?;
     let mut verified = None;
     if save.verify {
         let readable = match plain {
-            Some(plain) => Readable::scratch("the new archive".to_owned(), plain),
+            Some(plain) => ArchiveFile::scratch("the new archive".to_owned(), plain),
             None => draft.readable()?,
         };
-        let proven = verify::on_trial(&readable, save.scratch.as_deref(), &save.konsuld);
+        let proven = verify::test_restore(&readable, save.scratch.as_deref(), &save.konsuld);
         verified = Some(proven.context("the archive is not valid; nothing was saved")?.took_ms);
     }
     let is_stdout = draft.is_stdout();
@@ -174,33 +174,34 @@ async fn attempt(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved
         index: facts.index,
         bytes: facts.bytes,
         took_ms,
-        destination: Some(target.reported(&recipients)),
+        destination: Some(target.to_report(&recipients)),
         ..BackupReport::default()
     };
     let saved = BackupReport { on_shelf: save.is_backup(), ..done(BackupKind::Saved, millis(began.elapsed())) };
-    tell(save, &saved, context).await?;
+    report_backup(save, &saved, context).await?;
     if let Some(took_ms) = verified {
-        tell(save, &done(BackupKind::Verified, took_ms), context).await?;
+        report_backup(save, &done(BackupKind::Verified, took_ms), context).await?;
     }
     let test_ms = verified.unwrap_or_default();
-    Ok(Outcome::Done(Saved { file, verified: save.verify, test_ms, encrypted, is_stdout, archive: facts }))
+    Ok(Outcome::Done(SavedArchive { file, verified: save.verify, test_ms, encrypted, is_stdout, archive: facts }))
 }
 
 /// Requests an archive. Returns the response, and its description of the archive.
-async fn request<'c>(save: &Save, context: &'c Context) -> anyhow::Result<(Answer<'c>, ArchiveInfo)> {
-    let request = ApiRequest::get(path::Path::new("/v1/cluster/archive").flag("stale", save.stale)).patient(PATIENCE);
-    let answer = context.client.ask(&request).await;
+async fn request<'c>(save: &SaveOptions, context: &'c Context) -> anyhow::Result<(ApiResponse<'c>, ArchiveInfo)> {
+    let request = ApiRequest::get(path::Path::new("/v1/cluster/archive").flag("stale", save.stale))
+        .extend_timeout(ARCHIVE_TIMEOUT);
+    let response = context.client.send_ok(&request).await;
     let remedy = match save.stale {
         true => "; without a leader, no token is accepted: run this command with sudo on a host of the cluster",
         false => "; with --stale, the state of the answering node is saved",
     };
-    let answer = answer.map_err(|error| leaderless(error, remedy))?;
-    let told = answer
+    let response = response.map_err(|error| map_leaderless_error(error, remedy))?;
+    let reported = response
         .header(ARCHIVE_HEADER)
         .context("the response does not describe an archive; is this a Konsul server of the same version?")?;
     let facts: ArchiveInfo =
-        serde_json::from_str(told).context("the response describes an archive in an unknown form")?;
-    Ok((answer, facts))
+        serde_json::from_str(reported).context("the response describes an archive in an unknown form")?;
+    Ok((response, facts))
 }
 
 /// Stores an archive under its generated name, and reads it back from there.
@@ -217,19 +218,24 @@ async fn store(draft: Draft, context: &Context) -> anyhow::Result<String> {
 }
 
 /// A saved archive in Consul's format.
-pub(crate) struct ConsulSaved {
+pub(crate) struct SavedConsulArchive {
     pub(crate) archive: consul::Archive,
     pub(crate) is_stdout: bool,
 }
 
 /// Saves the response of `/v1/snapshot` unchanged.
-pub(crate) async fn container(save: &Save, file: &Path, context: &Context) -> anyhow::Result<ConsulSaved> {
-    let mut draft = Draft::of_file(file, context.output)?;
+pub(crate) async fn consul_archive(
+    save: &SaveOptions,
+    file: &Path,
+    context: &Context,
+) -> anyhow::Result<SavedConsulArchive> {
+    let mut draft = Draft::for_file(file, context.output)?;
     let began = Instant::now();
-    let request = ApiRequest::get(path::Path::new("/v1/snapshot").flag("stale", save.stale)).patient(PATIENCE);
-    let mut answer = context.client.ask(&request).await?;
-    let bar = context.output.progress(answer.length());
-    while let Some(chunk) = answer.chunk().await? {
+    let request =
+        ApiRequest::get(path::Path::new("/v1/snapshot").flag("stale", save.stale)).extend_timeout(ARCHIVE_TIMEOUT);
+    let mut response = context.client.send_ok(&request).await?;
+    let bar = context.output.progress(response.length());
+    while let Some(chunk) = response.chunk().await? {
         bar.inc(to_u64(chunk.len()));
         draft.write(&chunk)?;
     }
@@ -241,23 +247,24 @@ pub(crate) async fn container(save: &Save, file: &Path, context: &Context) -> an
     draft.finish().await?;
     let (kind, took_ms) = (BackupKind::Saved, millis(began.elapsed()));
     let (index, bytes) = (saved.index, saved.file_bytes);
-    let destination = Some(Location::Path(file.to_owned()).reported(&save.recipients));
-    tell(save, &BackupReport { kind, index, bytes, took_ms, destination, ..BackupReport::default() }, context).await?;
-    Ok(ConsulSaved { archive: saved, is_stdout })
+    let destination = Some(Location::Path(file.to_owned()).to_report(&save.recipients));
+    report_backup(save, &BackupReport { kind, index, bytes, took_ms, destination, ..BackupReport::default() }, context)
+        .await?;
+    Ok(SavedConsulArchive { archive: saved, is_stdout })
 }
 
 /// Reports the backup to the cluster. A failed report is an error only with `--report`.
-async fn tell(save: &Save, done: &BackupReport, context: &Context) -> anyhow::Result<()> {
+async fn report_backup(save: &SaveOptions, done: &BackupReport, context: &Context) -> anyhow::Result<()> {
     if save.report {
-        return report::tell(done, context).await;
+        return report::send_success(done, context).await;
     }
     // Without a leader, the report would only time out.
-    let told = match scheduled_node::has_leader(context).await {
-        Ok(true) => report::tell(done, context).await,
+    let reported = match scheduled_node::has_leader(context).await {
+        Ok(true) => report::send_success(done, context).await,
         Ok(false) => Err(anyhow::anyhow!("it has no leader")),
         Err(error) => Err(error),
     };
-    if let Err(error) = told {
+    if let Err(error) = reported {
         context.output.warn(&format!("This backup was not reported to the cluster: {error:#}"));
     }
     Ok(())
@@ -265,7 +272,7 @@ async fn tell(save: &Save, done: &BackupReport, context: &Context) -> anyhow::Re
 
 /// Receives the archive and compares its checksum with the announced one. Reads it back from disk, unless it is encrypted on the way.
 async fn receive(
-    mut answer: Answer<'_>,
+    mut response: ApiResponse<'_>,
     draft: &mut Draft,
     recipients: &Recipients,
     mut copy: Option<&mut Scratch>,
@@ -274,8 +281,8 @@ async fn receive(
 ) -> anyhow::Result<()> {
     let bar = context.output.progress(Some(facts.bytes));
     let mut came = Checksum::default();
-    let mut encrypting = if recipients.is_nobody() { None } else { Some(recipients.encrypt(draft.handle()?)?) };
-    while let Some(chunk) = answer.chunk().await? {
+    let mut encrypting = if recipients.is_empty() { None } else { Some(recipients.encrypt(draft.handle()?)?) };
+    while let Some(chunk) = response.chunk().await? {
         bar.inc(to_u64(chunk.len()));
         came.write_all(&chunk).context("compute the checksum")?;
         if let Some(copy) = &mut copy {
@@ -292,19 +299,19 @@ async fn receive(
         // The file is read back, so that the checksum covers the bytes on disk.
         None => came = Checksum::of_file(&draft.readable()?.path())?,
     }
-    compare(came, facts)
+    verify_checksum(came, facts)
 }
 
 /// Returns a separate exit code if the cluster has no leader, so that a timer can try `--stale`.
-pub(crate) fn leaderless(error: ClientError, remedy: &str) -> anyhow::Error {
+pub(crate) fn map_leaderless_error(error: ClientError, remedy: &str) -> anyhow::Error {
     if error.is_leaderless() {
-        return Stopped::because(Exit::Leaderless, format!("{error}{remedy}"));
+        return ExitError::with_code(Exit::Leaderless, format!("{error}{remedy}"));
     }
     error.into()
 }
 
 /// Checks that the bytes are those of the archive that the server made.
-fn compare(came: Checksum, facts: &ArchiveInfo) -> anyhow::Result<()> {
+fn verify_checksum(came: Checksum, facts: &ArchiveInfo) -> anyhow::Result<()> {
     let bytes = came.bytes();
     let sum = came.into_hex();
     if bytes != facts.bytes || sum != facts.sha256 {
@@ -313,7 +320,7 @@ fn compare(came: Checksum, facts: &ArchiveInfo) -> anyhow::Result<()> {
              again",
             facts.bytes, facts.sha256
         );
-        return Err(Stopped::because(Exit::Damaged, text));
+        return Err(ExitError::with_code(Exit::Damaged, text));
     }
     Ok(())
 }

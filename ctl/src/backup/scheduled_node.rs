@@ -13,7 +13,7 @@ use crate::{
     backup_conf::BackupConf,
     cluster::host_settings,
     context::Context,
-    exit::{Exit, Stopped},
+    exit::{Exit, ExitError},
 };
 use konsul_api::{
     archive::{BackupKind, BackupServer, BackupSettings, BackupStatus},
@@ -46,14 +46,19 @@ pub(crate) async fn has_leader(context: &Context) -> anyhow::Result<bool> {
 }
 
 /// Reports the settings of a service to the cluster. Returns whether nothing is left to report. A failure stops no backup.
-pub(crate) async fn announce(job: BackupKind, place: &Location, recipients: &Recipients, context: &Context) -> bool {
+pub(crate) async fn report_settings(
+    job: BackupKind,
+    target: &Location,
+    recipients: &Recipients,
+    context: &Context,
+) -> bool {
     let conf = BackupConf::read();
-    if !Location::of_services(&conf).is_some_and(|configured| place.is_same(&configured)) {
+    if !Location::of_services(&conf).is_some_and(|configured| target.is_same(&configured)) {
         return true;
     }
     // Further recipients of the log are not reported, because the settings of the two services would seem to differ.
     let configured = Recipients::configured(&conf);
-    let destination = Some(place.reported(if configured.is_nobody() { recipients } else { &configured }));
+    let destination = Some(target.to_report(if configured.is_empty() { recipients } else { &configured }));
     let log = destination.clone().filter(|_| job == BackupKind::Log);
     let settings =
         BackupSettings { destination, own_copy: conf.has_own_copy(), log, receiver: Some(conf.receiver_hash()) };
@@ -68,16 +73,20 @@ pub(crate) async fn announce(job: BackupKind, place: &Location, recipients: &Rec
 }
 
 /// Returns `None` if the host of the answering node does this job in this destination, otherwise the reason why another one does.
-pub(crate) async fn other_host(job: BackupKind, place: &Location, context: &Context) -> anyhow::Result<Option<String>> {
+pub(crate) async fn skip_reason(
+    job: BackupKind,
+    target: &Location,
+    context: &Context,
+) -> anyhow::Result<Option<String>> {
     let status = status(context).await?;
     if !status.members.is_empty() && BackupConf::read().has_own_copy() {
         return Ok(None);
     }
-    let by_leadership = leads(&status)?;
+    let by_leadership = skip_unless_leader(&status)?;
     if status.members.is_empty() {
         return Ok(by_leadership);
     }
-    let writers = writers(job, &place.reported_name(), &status, &report::known_here(context).await?);
+    let writers = writers(job, &target.reported_name(), &status, &report::local_status(context).await?);
     Ok(match writers.first() {
         None => by_leadership,
         Some(_) if writers.iter().any(|writer| writer.id == status.node.id) => None,
@@ -92,8 +101,8 @@ fn is_alive(status: &ClusterStatus, id: u64) -> bool {
 
 /// Returns the servers that do a job in the cluster's destination: the leader if it has the settings for that, or else the oldest working
 /// server that has them. Returns none if the job is left to the leader, whatever its settings are.
-fn writers(job: BackupKind, location: &str, status: &ClusterStatus, told: &BackupStatus) -> Vec<BackupServer> {
-    let Some(wanted) = told.destination.as_ref().filter(|wanted| wanted.location == location) else {
+fn writers(job: BackupKind, location: &str, status: &ClusterStatus, reports: &BackupStatus) -> Vec<BackupServer> {
+    let Some(wanted) = reports.destination.as_ref().filter(|wanted| wanted.location == location) else {
         return Vec::new();
     };
     let is_leader = |server: &BackupServer| status.leader.as_ref().is_some_and(|leader| leader.id == server.id);
@@ -106,16 +115,16 @@ fn writers(job: BackupKind, location: &str, status: &ClusterStatus, told: &Backu
         let used = if job == BackupKind::Log { log } else { destination };
         !own_copy && used.as_ref() == Some(wanted) && (is_leader(server) || is_alive(status, server.id))
     };
-    let mut able: Vec<BackupServer> = told.servers.iter().filter(is_able).cloned().collect();
+    let mut able: Vec<BackupServer> = reports.servers.iter().filter(is_able).cloned().collect();
     able.sort_by_key(|server| (!is_leader(server), server.id));
     // The first one may lack the keys of the bucket. It keeps trying, which ends its failure.
-    let has_failed = |first: &BackupServer| told.failures.iter().any(|it| it.kind == job && it.node == first.node);
+    let has_failed = |first: &BackupServer| reports.failures.iter().any(|it| it.kind == job && it.node == first.node);
     let needs_help = job == BackupKind::Log && wanted.is_bucket() && able.first().is_some_and(has_failed);
     able.truncate(if needs_help { 2 } else { 1 });
     able
 }
 
-fn leads(status: &ClusterStatus) -> anyhow::Result<Option<String>> {
+fn skip_unless_leader(status: &ClusterStatus) -> anyhow::Result<Option<String>> {
     let name = &status.node.name;
     if status.cluster_id.is_empty() || status.members.is_empty() {
         return Ok(Some(format!("{name} is not in a cluster yet")));
@@ -126,65 +135,65 @@ fn leads(status: &ClusterStatus) -> anyhow::Result<Option<String>> {
         None => {
             let text =
                 format!("{name} knows no leader, so it is unknown which node acts; see: konsulctl cluster status");
-            Err(Stopped::because(Exit::Leaderless, text))
+            Err(ExitError::with_code(Exit::Leaderless, text))
         }
     }
 }
 
 /// The subject of the weekly test.
-pub(crate) struct Rehearsal {
+pub(crate) struct RestoreTest {
     pub(crate) inventory: Inventory,
     pub(crate) expected: ExpectedLog,
 }
 
-impl Rehearsal {
+impl RestoreTest {
     /// Also expects the log that any server has archived in this directory. That may be newer than the inventory, which is listed again
     /// before the test fails.
-    fn with_log_end(mut self, place: &Location) -> anyhow::Result<Self> {
-        self.expected.last = self.expected.last.max(log_end::read(place, &self.inventory.newest)?);
+    fn with_log_end(mut self, target: &Location) -> anyhow::Result<Self> {
+        self.expected.last_index = self.expected.last_index.max(log_end::read(target, &self.inventory.newest)?);
         Ok(self)
     }
 }
 
 /// Returns what this host has to test. A directory may exist on each host, so the host that has saved the newest backup answers for it.
-pub(crate) async fn rehearsal(
-    place: &Location,
+pub(crate) async fn plan_restore_test(
+    target: &Location,
     has_identity: bool,
     context: &Context,
-) -> anyhow::Result<Outcome<Rehearsal>> {
+) -> anyhow::Result<Outcome<RestoreTest>> {
     let status = status(context).await?;
     let name = &status.node.name;
     if status.cluster_id.is_empty() {
         return Ok(Outcome::Skipped(format!("{name} is not in a cluster yet")));
     }
     let lost = |what: &str| {
-        Stopped::because(Exit::Damaged, format!("{place} {what}; save one with `sudo konsulctl snapshot backup`"))
+        ExitError::with_code(Exit::Damaged, format!("{target} {what}; save one with `sudo konsulctl snapshot backup`"))
     };
     let empty = || lost("has no backup of this cluster");
-    let of_newest = |inventory: Inventory| Rehearsal {
-        expected: ExpectedLog { after: inventory.newest.index, last: 0 },
+    let of_newest = |inventory: Inventory| RestoreTest {
+        expected: ExpectedLog { gaps_reported_until: inventory.newest.index, last_index: 0 },
         inventory,
     };
-    let list = async || Inventory::list(place, &status.cluster_id, context).await;
+    let list = async || Inventory::list(target, &status.cluster_id, context).await;
     if BackupConf::read().has_own_copy() {
-        return list().await?.map(of_newest).ok_or_else(empty)?.with_log_end(place).map(Outcome::Done);
+        return list().await?.map(of_newest).ok_or_else(empty)?.with_log_end(target).map(Outcome::Done);
     }
-    let other = other_host(BackupKind::Verified, place, context).await?;
-    if let Some(why) = other.clone().filter(|_| place.is_shared()) {
+    let other = skip_reason(BackupKind::Verified, target, context).await?;
+    if let Some(why) = other.clone().filter(|_| target.is_shared()) {
         return Ok(Outcome::Skipped(why));
     }
     // Before the list, so that the destination has everything that was reported.
-    let told = report::told(context).await?;
-    let location = place.reported_name();
+    let reports = report::cluster_status(context).await?;
+    let location = target.reported_name();
     let saved =
-        told.on_shelf.as_ref().filter(|saved| saved.destination.as_ref().is_none_or(|at| at.location == location));
-    let is_only_one = place.is_shared() || status.members.len() == 1;
-    let Some(saved) = saved.filter(|_| !place.is_extra()) else {
-        let is_of_cluster = told.destination.as_ref().is_some_and(|at| at.location == location);
+        reports.on_shelf.as_ref().filter(|saved| saved.destination.as_ref().is_none_or(|at| at.location == location));
+    let is_only_one = target.is_shared() || status.members.len() == 1;
+    let Some(saved) = saved.filter(|_| !target.is_extra_copy()) else {
+        let is_of_cluster = reports.destination.as_ref().is_some_and(|at| at.location == location);
         return match list().await? {
             Some(inventory) => Ok(Outcome::Done(of_newest(inventory))),
             None if is_only_one || (is_of_cluster && other.is_none()) => Err(empty()),
-            None => Ok(Outcome::Skipped(format!("no backup in {place} was reported"))),
+            None => Ok(Outcome::Skipped(format!("no backup in {target} was reported"))),
         };
     };
     let saver = status.members.iter().find(|member| saved.node.as_ref() == Some(&member.name));
@@ -200,8 +209,8 @@ pub(crate) async fn rehearsal(
     }
     match list().await? {
         Some(inventory) if inventory.newest.index >= saved.index => {
-            Rehearsal { inventory, expected: expected_log(&told, name, &location) }
-                .with_log_end(place)
+            RestoreTest { inventory, expected: expected_log(&reports, name, &location) }
+                .with_log_end(target)
                 .map(Outcome::Done)
         }
         Some(_) if is_responsible => Err(lost(&format!("lacks the newest backup, of {}", saved.time))),
@@ -210,16 +219,19 @@ pub(crate) async fn rehearsal(
     }
 }
 
-fn expected_log(told: &BackupStatus, node: &str, location: &str) -> ExpectedLog {
+fn expected_log(reports: &BackupStatus, node: &str, location: &str) -> ExpectedLog {
     // Nothing brings a lost segment back. So a backup after the failed test ends the failure, and the period begins later.
-    let renewed = told
+    let renewed = reports
         .on_shelf
         .as_ref()
-        .filter(|saved| told.failure(BackupKind::Verified).is_some_and(|it| it.since < saved.time));
-    let after = renewed.map(|saved| saved.index).max(told.restorable.as_ref().map(|period| period.from_index));
+        .filter(|saved| reports.failure(BackupKind::Verified).is_some_and(|it| it.since < saved.time));
+    let after = renewed.map(|saved| saved.index).max(reports.restorable.as_ref().map(|period| period.from_index));
     let is_archiving =
-        told.settings_of(node).and_then(|own| own.log.as_ref()).is_some_and(|log| log.location == location);
-    ExpectedLog { after: after.unwrap_or(0), last: told.log_index.filter(|_| is_archiving).unwrap_or(0) }
+        reports.settings_of(node).and_then(|own| own.log.as_ref()).is_some_and(|log| log.location == location);
+    ExpectedLog {
+        gaps_reported_until: after.unwrap_or(0),
+        last_index: reports.log_index.filter(|_| is_archiving).unwrap_or(0),
+    }
 }
 
 #[cfg(test)]
@@ -244,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_configured_server_acts_for_a_leader_that_cannot() {
+    fn the_oldest_configured_server_runs_the_job_if_the_leader_cannot() {
         let bucket = json!({ "location": "s3://b", "encryption": "k" });
         let plain = json!({ "location": "s3://b", "encryption": "" });
         let failed = json!([{ "kind": "log", "node": "n3", "since": "", "cause": "" }]);
@@ -260,23 +272,27 @@ mod tests {
                 json!({ "id": id, "node": format!("n{id}"), "voter": true, "must_report": must_report,
                         "destination": to, "log": to })
             });
-            let told = json!({ "destination": bucket, "servers": servers, "failures": failures });
-            let told: BackupStatus = serde_json::from_value(told).expect("a status");
+            let reports = json!({ "destination": bucket, "servers": servers, "failures": failures });
+            let reports: BackupStatus = serde_json::from_value(reports).expect("a status");
             let mut status = status(&[1, 2, 3], Some(3));
             status.members[0].state = is_first_down.then_some(MemberState::Down);
-            let found: Vec<u64> = writers(BackupKind::Log, "s3://b", &status, &told).iter().map(|it| it.id).collect();
-            assert_eq!(found, expected, "{told:?}");
-            assert_eq!(writers(BackupKind::Log, "/copy", &status, &told), []);
+            let found: Vec<u64> =
+                writers(BackupKind::Log, "s3://b", &status, &reports).iter().map(|it| it.id).collect();
+            assert_eq!(found, expected, "{reports:?}");
+            assert_eq!(writers(BackupKind::Log, "/copy", &status, &reports), []);
         }
     }
 
     #[test]
-    fn one_node_of_a_cluster_acts() {
-        assert_eq!(leads(&status(&[1, 2, 3], Some(1))).expect("a leader"), None);
-        let follower = leads(&status(&[1, 2, 3], Some(2))).expect("a leader");
+    fn only_one_node_runs_a_scheduled_job() {
+        assert_eq!(skip_unless_leader(&status(&[1, 2, 3], Some(1))).expect("a leader"), None);
+        let follower = skip_unless_leader(&status(&[1, 2, 3], Some(2))).expect("a leader");
         assert_eq!(follower.as_deref(), Some("n1 does not lead, n2 does"));
-        assert_eq!(leads(&status(&[], None)).expect("no cluster").as_deref(), Some("n1 is not in a cluster yet"));
-        let stopped = leads(&status(&[1, 2, 3], None)).expect_err("there is no leader");
-        assert_eq!(stopped.downcast_ref::<Stopped>().map(|stopped| stopped.exit), Some(Exit::Leaderless));
+        assert_eq!(
+            skip_unless_leader(&status(&[], None)).expect("no cluster").as_deref(),
+            Some("n1 is not in a cluster yet")
+        );
+        let stopped = skip_unless_leader(&status(&[1, 2, 3], None)).expect_err("there is no leader");
+        assert_eq!(stopped.downcast_ref::<ExitError>().map(|stopped| stopped.exit), Some(Exit::Leaderless));
     }
 }

@@ -4,10 +4,10 @@ use crate::duration::{self, now_ms};
 use chrono::{DateTime, Local, LocalResult, NaiveDateTime, NaiveTime, TimeZone as _};
 use konsul_api::time::millis;
 
-const WITH_ZONE: [&str; 4] =
+const ZONED_FORMATS: [&str; 4] =
     ["%Y-%m-%d %H:%M:%S%.f %#z", "%Y-%m-%d %H:%M %#z", "%Y-%m-%d %H:%M:%S%.f%#z", "%Y-%m-%d %H:%M%#z"];
-const LOCAL: [&str; 2] = ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M"];
-const TODAY: [&str; 2] = ["%H:%M:%S", "%H:%M"];
+const LOCAL_FORMATS: [&str; 2] = ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M"];
+const TIME_ONLY_FORMATS: [&str; 2] = ["%H:%M:%S", "%H:%M"];
 
 /// Examples of valid times, for error messages.
 const EXAMPLES: &str = "write it like \"2026-12-20 14:02\", \"2026-12-20T14:02:30+01:00\", \"14:02\" or \"10m ago\"";
@@ -28,18 +28,18 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
         .strip_suffix(" UTC")
         .or_else(|| spaced.strip_suffix('Z'))
         .map_or_else(|| spaced.clone(), |bare| format!("{bare} +0000"));
-    let zoned = WITH_ZONE.iter().find_map(|form| DateTime::parse_from_str(&spaced, form).ok());
+    let zoned = ZONED_FORMATS.iter().find_map(|form| DateTime::parse_from_str(&spaced, form).ok());
     let ms = match zoned {
         Some(zoned) => zoned.timestamp_millis(),
-        None => local(&spaced).ok_or_else(unknown)??,
+        None => parse_local(&spaced).ok_or_else(unknown)??,
     };
     u64::try_from(ms).map_err(|_| unknown())
 }
 
 /// Parses a time without a zone, in the local time of this host.
-fn local(text: &str) -> Option<Result<i64, String>> {
-    let date = LOCAL.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok());
-    let today = || TODAY.iter().find_map(|form| NaiveTime::parse_from_str(text, form).ok());
+fn parse_local(text: &str) -> Option<Result<i64, String>> {
+    let date = LOCAL_FORMATS.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok());
+    let today = || TIME_ONLY_FORMATS.iter().find_map(|form| NaiveTime::parse_from_str(text, form).ok());
     let date = date.or_else(|| Some(Local::now().date_naive().and_time(today()?)))?;
     Some(match Local.from_local_datetime(&date) {
         LocalResult::Single(found) => Ok(found.timestamp_millis()),
@@ -55,8 +55,8 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn people_write_times_in_many_ways() {
-        const MS: u64 = 1_797_775_320_000;
+    fn common_time_formats_are_parsed() {
+        const EXPECTED_MS: u64 = 1_797_775_320_000;
         for text in [
             "2026-12-20T14:02:00Z",
             "2026-12-20 14:02 UTC",
@@ -65,7 +65,7 @@ mod tests {
             "2026-12-20T15:02:00.000+01:00",
             "2026-12-20T14:02Z",
         ] {
-            assert_eq!(parse(text), Ok(MS), "{text}");
+            assert_eq!(parse(text), Ok(EXPECTED_MS), "{text}");
         }
         assert!(parse("2026-12-20 14:02").is_ok() && parse("14:02").is_ok() && parse("10m ago").is_ok());
         for text in ["", "yesterday", "2026-13-01 00:00", "x ago"] {

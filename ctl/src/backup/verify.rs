@@ -2,7 +2,7 @@
 
 use super::{
     archive::{
-        age::{Identity, Readable},
+        age::{ArchiveFile, Identity},
         daemon::{self, Konsuld},
         format::Format,
     },
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 /// The options of `konsulctl snapshot verify`, whose help explains them.
 #[derive(Debug, Default)]
-pub(crate) struct Verify {
+pub(crate) struct VerifyOptions {
     pub(crate) file: Option<Location>,
     pub(crate) newest: Option<Location>,
     pub(crate) scratch: Option<PathBuf>,
@@ -26,27 +26,32 @@ pub(crate) struct Verify {
 }
 
 /// Restores the archive as a test. With `--report`, the node counts a failure.
-pub(crate) async fn archive(verify: &Verify, context: &Context) -> anyhow::Result<VerifyResponse> {
+pub(crate) async fn archive(verify: &VerifyOptions, context: &Context) -> anyhow::Result<VerifyResponse> {
     let done = attempt(verify, context).await;
     if done.is_err() && verify.report {
-        report::tell_failure(BackupKind::Verified, None, context).await;
+        report::send_failure(BackupKind::Verified, None, context).await;
     }
     done
 }
 
-async fn attempt(verify: &Verify, context: &Context) -> anyhow::Result<VerifyResponse> {
+async fn attempt(verify: &VerifyOptions, context: &Context) -> anyhow::Result<VerifyResponse> {
     let file = verify.file.as_ref().context("the command line specifies nothing to verify")?;
     let stored = file.fetch(context).await?;
     let is_encrypted = stored.format().is_err();
-    let verified = on_trial(&stored.decrypted(&verify.identity)?, verify.scratch.as_deref(), &verify.konsuld)?;
+    let verified = test_restore(&stored.decrypted(&verify.identity)?, verify.scratch.as_deref(), &verify.konsuld)?;
     if verify.report {
-        report::tell(&report_of(&verified.archive, verified.took_ms, file, is_encrypted), context).await?;
+        report::send_success(&success_report(&verified.archive, verified.took_ms, file, is_encrypted), context).await?;
     }
     Ok(verified)
 }
 
 /// Returns the report of a successful test.
-pub(crate) fn report_of(archive: &ArchiveInfo, took_ms: u64, place: &Location, is_encrypted: bool) -> BackupReport {
+pub(crate) fn success_report(
+    archive: &ArchiveInfo,
+    took_ms: u64,
+    location: &Location,
+    is_encrypted: bool,
+) -> BackupReport {
     // An encrypted file does not name its recipients.
     let encryption = if is_encrypted { BackupDestination::UNKNOWN_RECIPIENTS } else { "" }.to_owned();
     BackupReport {
@@ -54,14 +59,14 @@ pub(crate) fn report_of(archive: &ArchiveInfo, took_ms: u64, place: &Location, i
         index: archive.index,
         bytes: archive.bytes,
         took_ms,
-        destination: Some(BackupDestination { location: place.reported_name(), encryption }),
+        destination: Some(BackupDestination { location: location.reported_name(), encryption }),
         ..BackupReport::default()
     }
 }
 
 /// Performs the test restore.
-pub(crate) fn on_trial(
-    archive: &Readable,
+pub(crate) fn test_restore(
+    archive: &ArchiveFile,
     scratch: Option<&Path>,
     konsuld: &Konsuld,
 ) -> anyhow::Result<VerifyResponse> {
@@ -69,9 +74,9 @@ pub(crate) fn on_trial(
         let text = "it is in Consul's format, which contains no digest; `snapshot inspect` verifies its checksums";
         return Err(unmet(text));
     }
-    let mut command = konsuld.archive("verify", archive)?;
+    let mut command = konsuld.archive_command("verify", archive)?;
     if let Some(scratch) = scratch {
         command.arg("--scratch").arg(scratch);
     }
-    daemon::answer(&mut command)
+    daemon::run_json(&mut command)
 }

@@ -26,7 +26,7 @@ pub(crate) const NOTIFY_AFTER: &str = "KONSUL_NOTIFY_AFTER";
 
 /// The variables that have an effect on the services, besides those of the S3 library.
 #[rustfmt::skip]
-const KNOWN: &[&str] = &[
+const KNOWN_VARIABLES: &[&str] = &[
     BACKUP_TO, BACKUP_OPTIONS, BACKUP_KEEP, BACKUP_OWN_COPY, ARCHIVE_KEEP, ARCHIVE_OPTIONS, VERIFY_OPTIONS,
     NOTIFY_TO, NOTIFY_FORMAT, NOTIFY_AFTER,
     "KONSUL_HTTP_ADDR", "KONSUL_HTTP_TOKEN", "KONSUL_HTTP_TOKEN_FILE", "KONSUL_CACERT", "KONSUL_CLIENT_CERT", "KONSUL_CLIENT_KEY",
@@ -89,10 +89,10 @@ impl BackupConf {
             return conf;
         }
         let mut numbers = BTreeMap::new();
-        for Line { number, name, value, trap } in syntax::lines(bytes) {
-            conf.mistakes.extend(trap.map(|trap| format!("line {number}: {trap}")));
+        for Line { number, name, value, warning } in syntax::lines(bytes) {
+            conf.mistakes.extend(warning.map(|warning| format!("line {number}: {warning}")));
             let Some(value) = value else {
-                let is_ignored = trap.is_none() && !(is_marked && number == 1);
+                let is_ignored = warning.is_none() && !(is_marked && number == 1);
                 conf.mistakes.extend(is_ignored.then(|| format!("line {number} has no effect: it has no =")));
                 continue;
             };
@@ -138,7 +138,7 @@ impl BackupConf {
     }
 
     /// Returns whether this user cannot know the settings of backups. The environment of a service always names their destination.
-    pub(crate) fn is_hidden(&self) -> bool {
+    pub(crate) fn is_unreadable(&self) -> bool {
         self.access == Access::Denied && self.value(BACKUP_TO).is_none()
     }
 }
@@ -157,11 +157,11 @@ fn why_ignored(name: &str) -> Option<String> {
     if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
         return Some("it does not begin with NAME=".to_owned());
     }
-    if KNOWN.contains(&name) || s3_key(name).is_some() {
+    if KNOWN_VARIABLES.contains(&name) || s3_key(name).is_some() {
         return None;
     }
     let similarity = |known: &&&str| strsim::normalized_levenshtein(&name.to_ascii_uppercase(), known);
-    let closest = KNOWN.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+    let closest = KNOWN_VARIABLES.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
     let hint =
         closest.filter(|known| similarity(known) >= SIMILARITY_MIN).map(|known| format!("; did you mean {known}?"));
     Some(format!("{name} is not a setting{}", hint.unwrap_or_default()))
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_does_not_do_what_it_seems_to_is_named_without_its_value() {
+    fn a_misleading_line_is_reported_without_its_value() {
         let table: [(&[u8], &str, Option<&str>); 12] = [
             (b"\nexport KONSUL_BACKUP_TO=/secret\n", "line 2 has no effect: systemd does not know `export`", None),
             (b"KONSUL_BACKUP_T0=/secret", "is not a setting; did you mean KONSUL_BACKUP_TO?", None),

@@ -11,7 +11,7 @@ pub(super) struct Line {
     /// `None`: the line has no `=`.
     pub(super) value: Option<Vec<u8>>,
     /// A warning if systemd reads the line differently than its author probably expects.
-    pub(super) trap: Option<&'static str>,
+    pub(super) warning: Option<&'static str>,
 }
 
 struct Reader<'b> {
@@ -19,7 +19,7 @@ struct Reader<'b> {
     line: usize,
 }
 
-fn is_break(byte: u8) -> bool {
+fn is_line_break(byte: u8) -> bool {
     matches!(byte, b'\n' | b'\r')
 }
 
@@ -32,18 +32,18 @@ pub(super) fn lines(bytes: &[u8]) -> Vec<Line> {
     let mut reader = Reader { bytes: bytes.iter().peekable(), line: 1 };
     let mut found = Vec::new();
     loop {
-        reader.take_while(|byte| is_blank(byte) || is_break(byte));
+        reader.take_while(|byte| is_blank(byte) || is_line_break(byte));
         let mut line = Line { number: reader.line, ..Line::default() };
         match reader.bytes.peek() {
             None => return found,
             Some(b'#' | b';') => {
-                line.trap = reader.comment();
-                found.extend(line.trap.is_some().then_some(line));
+                line.warning = reader.comment();
+                found.extend(line.warning.is_some().then_some(line));
             }
             Some(_) => {
-                line.name = reader.take_while(|byte| byte != b'=' && !is_break(byte)).trim_ascii_end().to_vec();
+                line.name = reader.take_while(|byte| byte != b'=' && !is_line_break(byte)).trim_ascii_end().to_vec();
                 if reader.next_if(|byte| byte == b'=').is_some() {
-                    line.value = Some(reader.value(&mut line.trap));
+                    line.value = Some(reader.value(&mut line.warning));
                 }
                 found.push(line);
             }
@@ -58,7 +58,7 @@ impl Reader<'_> {
         Some(byte)
     }
 
-    fn any(&mut self) -> Option<u8> {
+    fn next_byte(&mut self) -> Option<u8> {
         self.next_if(|_| true)
     }
 
@@ -68,7 +68,7 @@ impl Reader<'_> {
 
     /// Skips a comment. Returns a warning if a backslash at its end hides a setting, as it does before systemd 254.
     fn comment(&mut self) -> Option<&'static str> {
-        let text = self.take_while(|byte| !is_break(byte));
+        let text = self.take_while(|byte| !is_line_break(byte));
         let is_continued = text.iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 1;
         let is_setting = |byte: &&u8| byte.is_ascii_alphabetic();
         let hides =
@@ -77,25 +77,26 @@ impl Reader<'_> {
     }
 
     /// Reads a value: any number of quoted parts, and then the rest of the line, in which quotes have no meaning.
-    fn value(&mut self, trap: &mut Option<&'static str>) -> Vec<u8> {
-        const COMMENT: &str = "a comment behind a value becomes a part of it; move the comment to a line of its own";
+    fn value(&mut self, warning: &mut Option<&'static str>) -> Vec<u8> {
+        const TRAILING_COMMENT_WARNING: &str =
+            "a comment behind a value becomes a part of it; move the comment to a line of its own";
         let mut value = Vec::new();
         let mut follows_blank = !self.take_while(is_blank).is_empty();
         while let Some(quote) = self.next_if(|byte| matches!(byte, b'\'' | b'"')) {
             if !self.quoted(quote, &mut value) {
-                *trap = Some("a quote is not closed, so the rest of the file becomes a part of the value");
+                *warning = Some("a quote is not closed, so the rest of the file becomes a part of the value");
             }
             follows_blank = !self.take_while(is_blank).is_empty();
         }
         // The length without blanks at the end.
         let mut length = value.len();
-        while let Some(byte) = self.next_if(|byte| !is_break(byte)) {
+        while let Some(byte) = self.next_if(|byte| !is_line_break(byte)) {
             match byte {
-                b'\\' => value.extend(self.any().filter(|escaped| !is_break(*escaped))),
+                b'\\' => value.extend(self.next_byte().filter(|escaped| !is_line_break(*escaped))),
                 _ => value.push(byte),
             }
             if byte == b'#' && follows_blank {
-                *trap = Some(COMMENT);
+                *warning = Some(TRAILING_COMMENT_WARNING);
             }
             follows_blank = is_blank(byte);
             if !follows_blank {
@@ -108,10 +109,10 @@ impl Reader<'_> {
 
     /// Appends the text up to the closing quote. Returns whether there is one.
     fn quoted(&mut self, quote: u8, value: &mut Vec<u8>) -> bool {
-        while let Some(byte) = self.any() {
+        while let Some(byte) = self.next_byte() {
             match byte {
                 _ if byte == quote => return true,
-                b'\\' if quote == b'"' => match self.any() {
+                b'\\' if quote == b'"' => match self.next_byte() {
                     None | Some(b'\n') => {}
                     Some(escaped @ (b'"' | b'\\' | b'`' | b'$')) => value.push(escaped),
                     Some(other) => value.extend([byte, other]),

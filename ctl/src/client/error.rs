@@ -5,7 +5,7 @@ use hyper::{Method, StatusCode};
 use std::{fmt, io, path::PathBuf, time::Duration};
 
 /// Messages by which servers report that their cluster has no leader, including those of earlier releases.
-const LEADERLESS: [&str; 4] = [
+const NO_LEADER_MESSAGES: [&str; 4] = [
     "no cluster leader",
     "no leader to transfer from",
     "the leader does that, and there is none",
@@ -42,17 +42,17 @@ pub(crate) enum ClientError {
     },
     /// The request could not be built.
     #[error("build the request {call}")]
-    Form {
+    InvalidRequest {
         call: Call,
         #[source]
         source: hyper::http::Error,
     },
     /// The server did not answer in time.
-    #[error("{} did not answer {call} within {after:?}{}", .call.server, outcome(.call))]
+    #[error("{} did not answer {call} within {after:?}{}", .call.server, outcome_suffix(.call))]
     Timeout { call: Call, after: Duration },
     /// The connection broke.
-    #[error("the connection to {} broke during {call}: {reason}{}{}", .call.server, outcome(.call), hint(.call, .reason))]
-    Broken { call: Call, reason: String },
+    #[error("the connection to {} broke during {call}: {reason}{}{}", .call.server, outcome_suffix(.call), hint(.call, .reason))]
+    ConnectionLost { call: Call, reason: String },
     /// The server refused the request, or failed.
     #[error("{} answered {status} to {call}{}", .call.server, detail(.text))]
     Status { call: Call, status: StatusCode, text: String },
@@ -69,12 +69,12 @@ pub(crate) enum ClientError {
          to a token with more permissions",
         .0.server, .0.path
     )]
-    Shortened(Call),
+    AclFiltered(Call),
     /// The server is a Consul agent and does not support Konsul's own API.
-    #[error("{server} is a Consul agent, not Konsul ({source_of}){}", refusal(*.is_refused))]
+    #[error("{server} is a Consul agent, not Konsul ({address_source}){}", refusal_suffix(*.is_refused))]
     Consul {
         server: Server,
-        source_of: Source,
+        address_source: Source,
         /// Whether a write was refused and therefore not sent.
         is_refused: bool,
     },
@@ -83,26 +83,26 @@ pub(crate) enum ClientError {
 impl ClientError {
     /// Returns the status of the response, if there was one.
     pub(crate) fn status(&self) -> Option<u16> {
-        self.answer().map(|(status, _)| status.as_u16())
+        self.response().map(|(status, _)| status.as_u16())
     }
 
     /// Returns whether no server answered, so that another request would only wait again.
-    pub(crate) fn is_silence(&self) -> bool {
-        matches!(self, Self::Unreachable(_) | Self::Timeout { .. } | Self::Broken { .. })
+    pub(crate) fn is_unresponsive(&self) -> bool {
+        matches!(self, Self::Unreachable(_) | Self::Timeout { .. } | Self::ConnectionLost { .. })
     }
 
     /// Returns whether a retry may succeed soon: no server was reached, or the cluster has no leader at the moment.
     pub(super) fn is_transient(&self) -> bool {
-        self.is_silence() || self.status().is_some_and(|status| status == 429 || status >= 500)
+        self.is_unresponsive() || self.status().is_some_and(|status| status == 429 || status >= 500)
     }
 
     /// Returns whether the cluster had no leader.
     pub(crate) fn is_leaderless(&self) -> bool {
         let is_refusal = |status: StatusCode| status.is_server_error() || status == StatusCode::CONFLICT;
-        self.answer().is_some_and(|(status, text)| is_refusal(status) && says_leaderless(text))
+        self.response().is_some_and(|(status, text)| is_refusal(status) && says_leaderless(text))
     }
 
-    fn answer(&self) -> Option<(StatusCode, &str)> {
+    fn response(&self) -> Option<(StatusCode, &str)> {
         let Self::Status { status, text, .. } = self else { return None };
         Some((*status, text))
     }
@@ -110,7 +110,7 @@ impl ClientError {
     /// Returns whether a missing leader may be the reason although no response says so. The client may time out before the server answers,
     /// and a server may only report that it could not reach the former leader.
     pub(crate) fn may_be_leaderless(&self) -> bool {
-        matches!(self, Self::Timeout { .. }) || self.answer().is_some_and(|(status, _)| status.is_server_error())
+        matches!(self, Self::Timeout { .. }) || self.response().is_some_and(|(status, _)| status.is_server_error())
     }
 }
 
@@ -121,7 +121,7 @@ pub(crate) fn is_transient(error: &anyhow::Error) -> bool {
 /// Returns whether this message of a server reports that its cluster has no leader.
 pub(crate) fn says_leaderless(text: &str) -> bool {
     let text = text.to_lowercase();
-    LEADERLESS.iter().any(|words| text.contains(words))
+    NO_LEADER_MESSAGES.iter().any(|words| text.contains(words))
 }
 
 fn reasons(attempts: &[(Server, String)]) -> String {
@@ -140,7 +140,7 @@ fn hint(call: &Call, reason: &str) -> String {
     call.server.hint().or_else(|| may_be_tls.then(of_tls)).map_or_else(String::new, |hint| format!("; {hint}"))
 }
 
-fn refusal(is_refused: bool) -> &'static str {
+fn refusal_suffix(is_refused: bool) -> &'static str {
     if is_refused {
         "; nothing was written: specify a Konsul server with --server, or confirm this one in the same way"
     } else {
@@ -148,7 +148,7 @@ fn refusal(is_refused: bool) -> &'static str {
     }
 }
 
-fn outcome(call: &Call) -> &'static str {
+fn outcome_suffix(call: &Call) -> &'static str {
     if call.method == Method::GET {
         ""
     } else {

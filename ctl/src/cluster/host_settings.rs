@@ -7,14 +7,15 @@ use crate::{
 use konsul_api::archive::{BackupKind, BackupReport, BackupSettings, BackupStatus};
 use std::{convert::Infallible, time::Duration};
 
-pub(crate) const BACKUP: &str = "/v1/cluster/backup";
+pub(crate) const BACKUP_PATH: &str = "/v1/cluster/backup";
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Returns whether the node has recorded the settings. A node of an earlier version does not.
 pub(crate) async fn report(settings: BackupSettings, context: &Context) -> anyhow::Result<bool> {
     let report = BackupReport { kind: BackupKind::Settings, settings: Some(settings), ..BackupReport::default() };
-    let answer: Result<BackupStatus, ClientError> = context.client.json(&ApiRequest::put(BACKUP).json(&report)?).await;
-    match answer {
+    let response: Result<BackupStatus, ClientError> =
+        context.client.json(&ApiRequest::put(BACKUP_PATH).json(&report)?).await;
+    match response {
         Ok(_) => Ok(true),
         Err(error) if error.status() == Some(400) => Ok(false),
         Err(error) => Err(error.into()),

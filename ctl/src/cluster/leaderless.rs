@@ -8,12 +8,12 @@ use konsul_api::{
 use std::time::Duration;
 
 /// Timeout of the status request, which includes the server's own requests to the other nodes.
-const ASK: Duration = Duration::from_secs(5);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the cluster's status from the first server that answers, or `None` if none does or if it is in no cluster.
-pub(crate) async fn look(client: &Client) -> Option<ClusterStatus> {
+pub(crate) async fn fetch_status(client: &Client) -> Option<ClusterStatus> {
     for server in client.servers() {
-        let one = Client::new(vec![server.clone()], ASK.min(client.timeout()));
+        let one = Client::new(vec![server.clone()], STATUS_TIMEOUT.min(client.timeout()));
         if let Ok(status) = one.get::<ClusterStatus>("/v1/cluster/status").await
             && !status.members.is_empty()
         {
@@ -33,17 +33,17 @@ pub(crate) fn diagnosis(status: &ClusterStatus) -> String {
     } else {
         "these can elect a leader, which takes about a second: if they do not, see their logs".to_owned()
     };
-    format!("no leader: {}; {next}, or see `konsulctl cluster status`", reachable(status))
+    format!("no leader: {}; {next}, or see `konsulctl cluster status`", describe_reachability(status))
 }
 
 /// `1 of 3 nodes reachable (n1 yes, n2 no: connection refused, …)`.
-pub(crate) fn reachable(status: &ClusterStatus) -> String {
-    let each: Vec<String> = status.members.iter().map(in_words).collect();
-    format!("{} ({})", count(status), each.join(", "))
+pub(crate) fn describe_reachability(status: &ClusterStatus) -> String {
+    let each: Vec<String> = status.members.iter().map(describe_member).collect();
+    format!("{} ({})", reachable_summary(status), each.join(", "))
 }
 
 /// `1 of 3 nodes reachable`.
-pub(crate) fn count(status: &ClusterStatus) -> String {
+pub(crate) fn reachable_summary(status: &ClusterStatus) -> String {
     let count = status.members.iter().filter(|member| is_reachable(member)).count();
     // The report of the leader may lack a new member.
     let at_least = if status.members.iter().any(|member| member.state.is_none()) { "at least " } else { "" };
@@ -54,24 +54,24 @@ fn is_reachable(member: &Member) -> bool {
     matches!(member.state, Some(MemberState::Alive | MemberState::Unhealthy))
 }
 
-fn in_words(member: &Member) -> String {
-    let answer = match member.state {
+fn describe_member(member: &Member) -> String {
+    let response = match member.state {
         Some(MemberState::Alive | MemberState::Unhealthy) => "yes",
         Some(MemberState::Down) => "no",
         None => "unknown",
     };
     match &member.problem {
-        Some(problem) => format!("{} {answer}: {problem}", member.name),
-        None => format!("{} {answer}", member.name),
+        Some(problem) => format!("{} {response}: {problem}", member.name),
+        None => format!("{} {response}", member.name),
     }
 }
 
 /// Ends a command that found no leader: prints which nodes answer, and returns the exit code.
-pub(crate) async fn end(context: &Context) -> Exit {
-    if let Some(status) = look(&context.client).await {
+pub(crate) async fn report_failure(context: &Context) -> Exit {
+    if let Some(status) = fetch_status(&context.client).await {
         context.output.note(&diagnosis(&status));
     }
-    context.has_told_of_nodes.set(true);
+    context.has_printed_reachability.set(true);
     Exit::Leaderless
 }
 
@@ -81,7 +81,7 @@ mod tests {
     use serde_json::json;
 
     /// Returns the status of a cluster with voters in these states.
-    fn seen(states: &[Option<&str>]) -> ClusterStatus {
+    fn status_with(states: &[Option<&str>]) -> ClusterStatus {
         let member = |(at, state): (usize, &Option<&str>)| {
             json!({ "id": at + 1, "name": format!("n{}", at + 1), "rpc": "", "http": "", "role": "follower", "voter": true,
                     "lag": null, "last_contact_ms": null, "state": state,
@@ -102,13 +102,13 @@ mod tests {
     fn the_message_counts_the_nodes_that_answer_and_those_needed() {
         let (up, down) = (Some("alive"), Some("down"));
         assert_eq!(
-            diagnosis(&seen(&[up, down, down])),
+            diagnosis(&status_with(&[up, down, down])),
             "no leader: 1 of 3 nodes reachable (n1 yes, n2 no: connection refused, n3 no: connection refused); a leader \
              needs 2 of 3 voters: start the others, or see `konsulctl cluster status`"
         );
-        assert!(diagnosis(&seen(&[up, up, down])).contains("2 of 3 nodes reachable"));
-        assert!(diagnosis(&seen(&[up, up, down])).contains("these can elect a leader"));
-        let unsure = reachable(&seen(&[up, None, None]));
+        assert!(diagnosis(&status_with(&[up, up, down])).contains("2 of 3 nodes reachable"));
+        assert!(diagnosis(&status_with(&[up, up, down])).contains("these can elect a leader"));
+        let unsure = describe_reachability(&status_with(&[up, None, None]));
         assert_eq!(unsure, "at least 1 of 3 nodes reachable (n1 yes, n2 unknown, n3 unknown)");
     }
 }

@@ -10,5 +10,5 @@ use konsul_api::health;
 
 /// Returns the health. Status 503 is a valid response here, not an error.
 pub(crate) async fn health(client: &Client, path: &str) -> anyhow::Result<health::Health> {
-    Ok(client.ask_or(&ApiRequest::get(path), StatusCode::SERVICE_UNAVAILABLE).await?.json().await?)
+    Ok(client.send_accepting(&ApiRequest::get(path), StatusCode::SERVICE_UNAVAILABLE).await?.json().await?)
 }

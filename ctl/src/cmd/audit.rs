@@ -13,9 +13,9 @@ use std::time::Duration;
 use tokio::time;
 
 /// Interval between requests for new rows: the audit grows by a few rows per second at most.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Rows per request while following.
-const PAGE: u32 = 1_000;
+const PAGE_ROWS: u32 = 1_000;
 
 /// `konsulctl audit`.
 #[derive(Debug, clap::Args)]
@@ -34,23 +34,23 @@ pub(crate) struct Audit {
 
 pub(crate) async fn run(args: &Audit, context: &Context) -> anyhow::Result<Exit> {
     if !args.follow {
-        let rows = look(args.limit, None, context).await?;
+        let rows = fetch_rows(args.limit, None, context).await?;
         return context.output.list(&rows, "the audit is empty", || {
             let columns = ["TIME", "EVENT", "WHO", "FROM", "WHAT", "OUTCOME", "NODE"];
             output::table(&columns, rows.iter().map(|row| cells(row).map(Cell::new).into()))
         });
     }
-    interrupt::ends(Box::pin(follow(args.limit, context))).await
+    interrupt::succeed_on_ctrl_c(Box::pin(follow(args.limit, context))).await
 }
 
-async fn look(limit: u32, after: Option<&str>, context: &Context) -> anyhow::Result<Vec<AuditRow>> {
+async fn fetch_rows(limit: u32, after: Option<&str>, context: &Context) -> anyhow::Result<Vec<AuditRow>> {
     let path = Path::new("/v1/cluster/audit").with("limit", &limit).with_some("after", after);
     Ok(context.client.get(path).await?)
 }
 
 /// Prints each row once, in order. After a failure it prints a note and retries.
 async fn follow(limit: u32, context: &Context) -> anyhow::Result<Exit> {
-    let mut rows = look(limit, None, context).await?;
+    let mut rows = fetch_rows(limit, None, context).await?;
     // This id is before the first row: the audit of a new cluster may be empty.
     let mut last = "0.0".to_owned();
     loop {
@@ -62,10 +62,10 @@ async fn follow(limit: u32, context: &Context) -> anyhow::Result<Exit> {
             }
             last.clone_from(&row.id);
         }
-        if rows.len() < usize::try_from(PAGE).unwrap_or(usize::MAX) {
-            time::sleep(PAUSE).await;
+        if rows.len() < usize::try_from(PAGE_ROWS).unwrap_or(usize::MAX) {
+            time::sleep(POLL_INTERVAL).await;
         }
-        rows = match look(PAGE, Some(&last), context).await {
+        rows = match fetch_rows(PAGE_ROWS, Some(&last), context).await {
             Ok(rows) => rows,
             Err(e) if is_transient(&e) => {
                 context.output.note(&format!("audit: {e:#}; trying again"));

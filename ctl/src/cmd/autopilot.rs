@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 
 const CONFIGURATION: &str = "/v1/operator/autopilot/configuration";
 /// Attempts to change the configuration while other clients change it too.
-const TRIES: usize = 5;
+const CAS_ATTEMPTS: usize = 5;
 
 /// `konsulctl autopilot …`.
 #[derive(Debug, clap::Subcommand)]
@@ -42,7 +42,7 @@ pub(crate) struct Set {
     #[arg(long, value_name = "BOOL")]
     cleanup_dead_servers: Option<bool>,
     /// A server without contact to the leader for longer than this is not healthy
-    #[arg(long, value_name = "DURATION", value_parser = duration::text)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::validate)]
     last_contact_threshold: Option<String>,
     /// A server that lacks more log entries than this is not healthy
     #[arg(long, value_name = "N")]
@@ -51,10 +51,10 @@ pub(crate) struct Set {
     #[arg(long, value_name = "N")]
     min_quorum: Option<u64>,
     /// How long a new server must be healthy before it votes
-    #[arg(long, value_name = "DURATION", value_parser = duration::text)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::validate)]
     server_stabilization_time: Option<String>,
     /// A server without contact to the leader for this time is dead: it loses its vote until it returns
-    #[arg(long, value_name = "DURATION", value_parser = duration::text)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::validate)]
     dead_server_threshold: Option<String>,
 }
 
@@ -83,7 +83,7 @@ fn fields(c: &AutopilotConfiguration) -> String {
 async fn change(set: &Set, context: &Context) -> anyhow::Result<Exit> {
     let mut changes: Map<String, Value> = serde_json::from_value(serde_json::to_value(set)?)?;
     changes.retain(|_, value| !value.is_null());
-    for _ in 0..TRIES {
+    for _ in 0..CAS_ATTEMPTS {
         let mut wanted: Map<String, Value> = context.client.get(CONFIGURATION).await?;
         wanted.extend(changes.clone());
         // Zero means "only if it was never written", which is also the index that was read in that case.
@@ -99,7 +99,7 @@ async fn change(set: &Set, context: &Context) -> anyhow::Result<Exit> {
 pub(super) async fn health(client: &Client) -> Result<AutopilotHealth, ClientError> {
     let request = ApiRequest::get("/v1/operator/autopilot/health");
     // Status 429 means that a server is unhealthy, and that an operator must act.
-    client.ask_or(&request, StatusCode::TOO_MANY_REQUESTS).await?.json().await
+    client.send_accepting(&request, StatusCode::TOO_MANY_REQUESTS).await?.json().await
 }
 
 async fn show_health(context: &Context) -> anyhow::Result<Exit> {

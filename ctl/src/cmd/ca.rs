@@ -1,11 +1,11 @@
 //! `konsulctl ca`: the cluster's own certificate authority.
 
-use super::membership::CHANGE;
+use super::membership::CHANGE_TIMEOUT;
 use crate::{
     client::ApiRequest,
     context::Context,
-    exit::{Exit, Stopped},
-    output::{self, Word, yes_no},
+    exit::{Exit, ExitError},
+    output::{self, ApiName, yes_no},
 };
 use konsul_api::ca::{CaInfo, CaRotation, CaStatus};
 use konsul_api::join_token::{JoinTokenInfo, JoinTokenRevoked};
@@ -44,21 +44,21 @@ pub(crate) enum Ca {
 
 pub(crate) async fn run(ca: &Ca, context: &Context) -> anyhow::Result<Exit> {
     match ca {
-        Ca::Status => context.show(&ApiRequest::get("/v1/cluster/ca"), in_words).await,
+        Ca::Status => context.show(&ApiRequest::get("/v1/cluster/ca"), describe).await,
         Ca::Export => export(context).await,
         Ca::Rotate { compromised: true } => replace_compromised(context).await,
         Ca::Rotate { compromised: false } => {
             let begun = |begun: &CaRotation| {
                 format!("the replacement by CA {} has started; see `konsulctl ca status`", begun.number)
             };
-            context.show(&ApiRequest::post("/v1/cluster/ca/rotate").patient(CHANGE), begun).await
+            context.show(&ApiRequest::post("/v1/cluster/ca/rotate").extend_timeout(CHANGE_TIMEOUT), begun).await
         }
     }
 }
 
 /// The result of `rotate --compromised`.
 #[derive(Serialize)]
-struct Replaced {
+struct RotationResult {
     number: u64,
     revoked_join_tokens: Vec<String>,
 }
@@ -68,18 +68,19 @@ async fn replace_compromised(context: &Context) -> anyhow::Result<Exit> {
     // A host that joined during the rotation would receive the new sealing key.
     let mut revoked_join_tokens = revoke_join_tokens(context).await?;
     // The stolen server may have the keys of a rotation that is under way.
-    let before = settled_authority(0, context).await?;
-    let begun: CaRotation = context.client.json(&ApiRequest::post("/v1/cluster/ca/rotate").patient(CHANGE)).await?;
-    let after = settled_authority(begun.number, context).await?;
+    let before = wait_for_single_ca(0, context).await?;
+    let begun: CaRotation =
+        context.client.json(&ApiRequest::post("/v1/cluster/ca/rotate").extend_timeout(CHANGE_TIMEOUT)).await?;
+    let after = wait_for_single_ca(begun.number, context).await?;
     revoked_join_tokens.extend(revoke_join_tokens(context).await?);
     if after.sealing_key == before.sealing_key {
         let text = "the stolen sealing key also decrypts the new CA; add a new key to the file of \
                     cluster.sealing_key_file on every server, restart them, and repeat this command";
-        return Err(Stopped::because(Exit::Partial, text));
+        return Err(ExitError::with_code(Exit::Partial, text));
     }
     let count = output::counted(to_u64(revoked_join_tokens.len()), "join token");
     let text = || format!("Revoked {count}. Only CA {} is trusted now.", after.number);
-    context.output.result(&Replaced { number: after.number, revoked_join_tokens }, text)?;
+    context.output.result(&RotationResult { number: after.number, revoked_join_tokens }, text)?;
     context.output.note("Access tokens and signing keys are still valid; runbooks/stolen-host.md has the next steps.");
     Ok(Exit::Done)
 }
@@ -96,8 +97,8 @@ async fn revoke_join_tokens(context: &Context) -> anyhow::Result<Vec<String>> {
 }
 
 /// Waits until the cluster trusts only one CA, which has at least this number.
-async fn settled_authority(number_min: u64, context: &Context) -> anyhow::Result<CaInfo> {
-    let _busy = context.output.busy("waiting until all servers use the new CA".to_owned());
+async fn wait_for_single_ca(number_min: u64, context: &Context) -> anyhow::Result<CaInfo> {
+    let _busy = context.output.spinner("waiting until all servers use the new CA".to_owned());
     let end = Instant::now() + ROTATION_TIMEOUT;
     loop {
         let status: CaStatus = context.client.get("/v1/cluster/ca").await?;
@@ -110,15 +111,15 @@ async fn settled_authority(number_min: u64, context: &Context) -> anyhow::Result
             let why = progress(&status).unwrap_or_else(|| "The replacement was cancelled.".to_owned());
             let text =
                 format!("the old CA is still trusted; start or remove silent servers, and repeat this command\n{why}");
-            return Err(Stopped::because(Exit::Partial, text));
+            return Err(ExitError::with_code(Exit::Partial, text));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn in_words(status: &CaStatus) -> String {
+fn describe(status: &CaStatus) -> String {
     let row = |a: &CaInfo| {
-        output::row(&[&a.number, &Word(a.stage), &a.not_after, &a.sealing_key, &yes_no(a.can_sign), &a.fingerprint])
+        output::row(&[&a.number, &ApiName(a.stage), &a.not_after, &a.sealing_key, &yes_no(a.can_sign), &a.fingerprint])
     };
     let columns = ["CA", "STAGE", "VALID UNTIL", "SEALING KEY", "CAN SIGN HERE", "FINGERPRINT"];
     let authorities = output::table(&columns, status.authorities.iter().map(row));
@@ -130,7 +131,7 @@ fn in_words(status: &CaStatus) -> String {
 
 async fn export(context: &Context) -> anyhow::Result<Exit> {
     let status: CaStatus = context.client.get("/v1/cluster/ca").await?;
-    let certificates: Vec<&str> = status.authorities.iter().map(|authority| authority.certificate.trim_end()).collect();
+    let certificates: Vec<&str> = status.authorities.iter().map(|ca| ca.certificate.trim_end()).collect();
     if certificates.iter().any(|certificate| certificate.is_empty()) {
         anyhow::bail!(
             "this server has an older version, which does not return the CA certificates: upgrade it, or \

@@ -23,11 +23,11 @@ use std::{
 };
 
 /// Timeout of each request.
-const REQUEST: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// A larger difference between two clocks is reported.
-const CLOCK_S: f64 = 2.0;
+const CLOCK_SKEW_S_MAX: f64 = 2.0;
 /// A node renews its certificate before its remaining lifetime is this short.
-const CERTIFICATE_H: f64 = 8.0;
+const CERTIFICATE_HOURS_MIN: f64 = 8.0;
 const HOUR_S: f64 = 3600.0;
 const FORBIDDEN: u16 = 403;
 const NO_LEADER: &str = "no leader: see runbooks/no-leader.md";
@@ -53,7 +53,7 @@ struct Finding {
 }
 
 /// The results of one server.
-struct Checked {
+struct ServerFindings {
     server: Server,
     /// `None` if the server does not answer.
     cluster_id: Option<String>,
@@ -68,8 +68,8 @@ fn bad(found: String) -> Finding {
     Finding { ok: false, found }
 }
 
-fn judged(is_ok: bool, right: String, wrong: String) -> Finding {
-    if is_ok { ok(right) } else { bad(wrong) }
+fn ok_or_bad(is_ok: bool, ok_text: String, wrong: String) -> Finding {
+    if is_ok { ok(ok_text) } else { bad(wrong) }
 }
 
 pub(crate) async fn run(check: &Check, context: &Context) -> anyhow::Result<Exit> {
@@ -78,13 +78,13 @@ pub(crate) async fn run(check: &Check, context: &Context) -> anyhow::Result<Exit
         let plan = plan(servers, check.write);
         return context.output.result(&plan, || plan.join("\n"));
     }
-    let asked = servers.iter().map(|server| check_server(server, context));
-    let checked = future::join_all(asked).await;
+    let requested = servers.iter().map(|server| check_server(server, context));
+    let checked = future::join_all(requested).await;
     let is_reached = checked.iter().any(|checked| checked.cluster_id.is_some());
-    let mut findings = of_servers(checked);
+    let mut findings = merge_findings(checked);
     let mut is_leaderless = false;
     if is_reached {
-        let client = context.client.with(servers.to_vec(), REQUEST);
+        let client = context.client.with_servers(servers.to_vec(), REQUEST_TIMEOUT);
         let leader = leader(&client).await;
         is_leaderless = !leader.ok;
         findings.push(leader);
@@ -107,7 +107,7 @@ pub(crate) async fn run(check: &Check, context: &Context) -> anyhow::Result<Exit
         return Err(unmet("no server answers; name others with --server, or start konsuld"));
     }
     Ok(match (is_leaderless, findings.iter().all(|finding| finding.ok)) {
-        (true, _) => leaderless::end(context).await,
+        (true, _) => leaderless::report_failure(context).await,
         (false, true) => Exit::Done,
         (false, false) => Exit::Failed,
     })
@@ -121,15 +121,15 @@ fn plan(servers: &[Server], write: bool) -> Vec<String> {
     plan
 }
 
-async fn check_server(server: &Server, context: &Context) -> Checked {
-    let client = context.client.with(vec![server.clone()], REQUEST);
-    let checked = |cluster_id, findings| Checked { server: server.clone(), cluster_id, findings };
+async fn check_server(server: &Server, context: &Context) -> ServerFindings {
+    let client = context.client.with_servers(vec![server.clone()], REQUEST_TIMEOUT);
+    let checked = |cluster_id, findings| ServerFindings { server: server.clone(), cluster_id, findings };
     if let Err(error) = health(&client, "/health/live").await {
         let text = format!("{server} does not answer ({error:#}): is konsuld running there? journalctl -u konsul");
         return checked(None, vec![bad(text)]);
     }
     let mut findings = vec![match health(&client, "/health/ready").await {
-        Ok(health) => judged(
+        Ok(health) => ok_or_bad(
             health.ok,
             format!("{server} is ready"),
             format!("{server} is not ready: {}", health.reasons.join("; ")),
@@ -141,17 +141,17 @@ async fn check_server(server: &Server, context: &Context) -> Checked {
     // The time is taken before the request, so that a slow response does not look like a slow clock.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
     match metrics(&client).await {
-        Ok(metrics) => findings.extend(of_metrics(server, &metrics, now)),
+        Ok(metrics) => findings.extend(check_metrics(server, &metrics, now)),
         Err(error) => findings.push(bad(format!("{server} returns no metrics: {error:#}"))),
     }
     checked(Some(cluster_id), findings)
 }
 
 /// Returns all findings in order. A server that belongs to another cluster than the first one adds a finding.
-fn of_servers(checked: Vec<Checked>) -> Vec<Finding> {
+fn merge_findings(checked: Vec<ServerFindings>) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut first: Option<(Server, String)> = None;
-    for Checked { server, cluster_id, findings: own } in checked {
+    for ServerFindings { server, cluster_id, findings: own } in checked {
         findings.extend(own);
         let Some(cluster_id) = cluster_id else { continue };
         match &first {
@@ -167,12 +167,12 @@ fn of_servers(checked: Vec<Checked>) -> Vec<Finding> {
 }
 
 async fn metrics(client: &Client) -> anyhow::Result<String> {
-    let body = client.ask(&ApiRequest::get("/metrics")).await?.bytes().await?;
+    let body = client.send_ok(&ApiRequest::get("/metrics")).await?.bytes().await?;
     String::from_utf8(body).context("they are not text")
 }
 
 /// Returns the value of a metric with this label.
-fn value(metrics: &str, name: &str, label: &str) -> Option<f64> {
+fn metric_value(metrics: &str, name: &str, label: &str) -> Option<f64> {
     let of = |line: &str| {
         let (labels, value) = line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once(' ')?;
         if labels.contains(label) { value.parse().ok() } else { None }
@@ -181,24 +181,28 @@ fn value(metrics: &str, name: &str, label: &str) -> Option<f64> {
 }
 
 /// Returns the findings about the server's disk, clock and certificate. `now` is the time of this host.
-fn of_metrics(server: &Server, metrics: &str, now: f64) -> Vec<Finding> {
-    let mut findings = vec![judged(
+fn check_metrics(server: &Server, metrics: &str, now: f64) -> Vec<Finding> {
+    let mut findings = vec![ok_or_bad(
         // An agent does not have this metric.
-        value(metrics, "konsul_store_read_only", "") != Some(1.0),
+        metric_value(metrics, "konsul_store_read_only", "") != Some(1.0),
         format!("the disk of {server} has enough space"),
         format!("{server} refuses writes, because its disk is full: see runbooks/disk-full.md"),
     )];
-    let skew = (value(metrics, "konsul_node_time_seconds", "").unwrap_or_default() - now).abs();
-    findings.push(judged(
-        skew < CLOCK_S,
+    let skew = (metric_value(metrics, "konsul_node_time_seconds", "").unwrap_or_default() - now).abs();
+    findings.push(ok_or_bad(
+        skew < CLOCK_SKEW_S_MAX,
         format!("the clock of {server} agrees with this host"),
         format!("the clock of {server} differs by {skew:.3} s from this host: see runbooks/clock-skew.md"),
     ));
     // A node whose certificate comes from a file does not have this metric.
-    if let Some(end) = value(metrics, "konsul_tls_cert_not_after_timestamp_seconds", "cert=\"node\"") {
+    if let Some(end) = metric_value(metrics, "konsul_tls_cert_not_after_timestamp_seconds", "cert=\"node\"") {
         let hours = ((end - now) / HOUR_S).trunc();
         let text = format!("the certificate of {server} is valid for {hours:.0} more hours");
-        findings.push(judged(hours >= CERTIFICATE_H, text.clone(), format!("{text}: see runbooks/certificates.md")));
+        findings.push(ok_or_bad(
+            hours >= CERTIFICATE_HOURS_MIN,
+            text.clone(),
+            format!("{text}: see runbooks/certificates.md"),
+        ));
     }
     findings
 }
@@ -218,7 +222,7 @@ async fn leader(client: &Client) -> Finding {
 
 /// Returns `None` if the client may not know it.
 async fn voters(client: &Client) -> Option<Finding> {
-    match client.ask(&ApiRequest::get("/v1/operator/autopilot/health")).await {
+    match client.send_ok(&ApiRequest::get("/v1/operator/autopilot/health")).await {
         Ok(_) => return Some(ok("all servers are healthy".to_owned())),
         Err(error) if error.status() == Some(FORBIDDEN) => return None,
         Err(_) => {}
@@ -235,7 +239,7 @@ async fn voters(client: &Client) -> Option<Finding> {
 /// Performs a linearizable read. The key does not matter: a majority has to confirm the leader.
 async fn read(client: &Client) -> Finding {
     let request = ApiRequest::get(Path::kv("smoke").flag("consistent", true));
-    match client.ask(&request).await {
+    match client.send_ok(&request).await {
         Err(error) if error.status() != Some(StatusCode::NOT_FOUND.as_u16()) => {
             bad(format!("a linearizable read failed: {error:#}"))
         }
@@ -247,23 +251,23 @@ async fn read(client: &Client) -> Finding {
 async fn write(client: &Client, context: &Context) -> anyhow::Result<Vec<Finding>> {
     let key = format!("smoke/{}-{}", host_name(), process::id());
     let request = ApiRequest::put(Path::kv(&key)).bytes(key.clone());
-    if let Err(error) = client.ask(&request).await {
+    if let Err(error) = client.send_ok(&request).await {
         return Ok(vec![bad(format!("could not write {key}: {error:#}"))]);
     }
     let mut findings = Vec::new();
     for server in context.client.servers() {
-        let one = context.client.with(vec![server.clone()], REQUEST);
+        let one = context.client.with_servers(vec![server.clone()], REQUEST_TIMEOUT);
         let request = ApiRequest::get(Path::kv(&key).flag("consistent", true).flag("raw", true));
-        let read: anyhow::Result<Vec<u8>> = async { Ok(one.ask(&request).await?.bytes().await?) }.await;
+        let read: anyhow::Result<Vec<u8>> = async { Ok(one.send_ok(&request).await?.bytes().await?) }.await;
         let is_same = read.as_ref().is_ok_and(|value| *value == key.as_bytes());
         let wrong =
             read.map_or_else(|error| format!("{error:#}"), |value| String::from_utf8_lossy(&value).into_owned());
         let wrong = format!("{server} does not return {key}: {wrong}");
-        findings.push(judged(is_same, format!("{server} returns the written key"), wrong));
+        findings.push(ok_or_bad(is_same, format!("{server} returns the written key"), wrong));
     }
-    let deleted = client.ask(&ApiRequest::delete(Path::kv(&key))).await;
+    let deleted = client.send_ok(&ApiRequest::delete(Path::kv(&key))).await;
     let wrong = deleted.as_ref().err().map_or_else(String::new, |error| format!("could not delete {key}: {error:#}"));
-    findings.push(judged(deleted.is_ok(), "the written key was deleted".to_owned(), wrong));
+    findings.push(ok_or_bad(deleted.is_ok(), "the written key was deleted".to_owned(), wrong));
     Ok(findings)
 }
 
@@ -276,13 +280,13 @@ mod tests {
         konsul_tls_cert_not_after_timestamp_seconds{cert=\"ca\",node=\"n1\"} 1\n\
         konsul_tls_cert_not_after_timestamp_seconds{cert=\"node\",node=\"n1\"} 1259200\n";
 
-    fn found(metrics: &str) -> Vec<Finding> {
-        of_metrics(&"n1".parse().expect("a server"), metrics, 1_000_000.0)
+    fn findings_for(metrics: &str) -> Vec<Finding> {
+        check_metrics(&"n1".parse().expect("a server"), metrics, 1_000_000.0)
     }
 
     #[test]
     fn disk_clock_and_certificate_are_judged_by_the_metrics() {
-        let all_ok = found(HEALTHY);
+        let all_ok = findings_for(HEALTHY);
         assert!(all_ok.len() == 3 && all_ok.iter().all(|finding| finding.ok), "{all_ok:?}");
         assert_eq!(all_ok[2].found, "the certificate of http://n1:8500 is valid for 72 more hours");
         for (from, to, runbook) in [
@@ -290,22 +294,22 @@ mod tests {
             ("1000000.5", "1000002.5", "clock-skew"),
             ("1259200", "1028799", "certificates"),
         ] {
-            let findings = found(&HEALTHY.replace(from, to));
+            let findings = findings_for(&HEALTHY.replace(from, to));
             let wrong: Vec<&Finding> = findings.iter().filter(|finding| !finding.ok).collect();
             assert!(wrong.len() == 1 && wrong[0].found.contains(runbook), "{findings:?}");
         }
         let without_certificate: String = HEALTHY.lines().take(3).map(|line| format!("{line}\n")).collect();
-        assert_eq!(found(&without_certificate).len(), 2);
+        assert_eq!(findings_for(&without_certificate).len(), 2);
     }
 
     #[test]
     fn servers_of_two_clusters_are_reported() {
-        let checked = |name: &str, cluster_id: Option<&str>| Checked {
+        let checked = |name: &str, cluster_id: Option<&str>| ServerFindings {
             server: name.parse().expect("a server"),
             cluster_id: cluster_id.map(str::to_owned),
             findings: Vec::new(),
         };
-        let of = |second| of_servers(vec![checked("n0", None), checked("n1", Some("c")), checked("n2", second)]);
+        let of = |second| merge_findings(vec![checked("n0", None), checked("n1", Some("c")), checked("n2", second)]);
         assert_eq!(of(Some("c")), []);
         assert_eq!(of(None), []);
         assert!(of(Some("d"))[0].found.starts_with("http://n2:8500 belongs to cluster d, but http://n1:8500 to c: "));

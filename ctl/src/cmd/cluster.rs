@@ -5,7 +5,7 @@ use super::{
     konsuld::KonsuldArgs,
     membership::{self, Change, Force},
     restart,
-    snapshot::{self as cmd_snapshot, Restore, RestoreHow, SaveArgs, Snapshot},
+    snapshot::{self as cmd_snapshot, Restore, SafetyArgs, SaveArgs, Snapshot},
     token,
 };
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
     context::Context,
     duration::now_ms,
     exit::{Exit, usage},
-    output::{self, Cell, Word, alarming, with_age, yes_no},
+    output::{self, ApiName, Cell, problem_cell, with_age, yes_no},
     path::Path,
     prompt::read_token,
     server,
@@ -30,11 +30,11 @@ use konsul_api::{
 use std::{path::PathBuf, time::Duration};
 
 /// Timeout of forming and joining a cluster, which take a few elections, or a copy of the data.
-const ENTER: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a snapshot, which takes minutes if the state is large.
-const SNAPSHOT: Duration = Duration::from_secs(600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-const JOINS_ITSELF: &str = "a host gets its id and its address by itself. Run `sudo konsulctl cluster generate-token` on \
+const JOIN_USAGE_HINT: &str = "a host gets its id and its address by itself. Run `sudo konsulctl cluster generate-token` on \
                             a member, and `sudo konsulctl cluster join -` on the new host";
 
 /// `konsulctl cluster …`.
@@ -94,7 +94,7 @@ pub(crate) enum Cluster {
     )]
     Snapshot {
         #[command(subcommand)]
-        what: Option<Whole>,
+        what: Option<SnapshotAction>,
     },
     /// Transfer leadership to another voter
     #[command(
@@ -176,7 +176,7 @@ pub(crate) enum Cluster {
 
 /// Saves and restores the whole state, like `konsulctl snapshot`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Whole {
+pub(crate) enum SnapshotAction {
     /// Same as `konsulctl snapshot save`
     Save {
         /// The file
@@ -191,14 +191,14 @@ pub(crate) enum Whole {
         #[arg(long)]
         file: PathBuf,
         #[command(flatten)]
-        how: RestoreHow,
+        how: SafetyArgs,
     },
 }
 
 pub(crate) async fn run(cluster: Cluster, context: &Context) -> anyhow::Result<Exit> {
     match cluster {
         Cluster::Init => init(context).await,
-        Cluster::Join { elsewhere, .. } if !elsewhere.is_empty() => Err(usage(JOINS_ITSELF)),
+        Cluster::Join { elsewhere, .. } if !elsewhere.is_empty() => Err(usage(JOIN_USAGE_HINT)),
         Cluster::Join { token, token_file, via, .. } => {
             join(&read_token(token, token_file, context)?, via, context).await
         }
@@ -209,13 +209,13 @@ pub(crate) async fn run(cluster: Cluster, context: &Context) -> anyhow::Result<E
             context.show(&ApiRequest::get("/v1/cluster/peers"), |peers: &Vec<Member>| members(peers)).await
         }
         Cluster::Snapshot { what: None } => {
-            context.show(&ApiRequest::put("/v1/cluster/snapshot").patient(SNAPSHOT), snapshot).await
+            context.show(&ApiRequest::put("/v1/cluster/snapshot").extend_timeout(SNAPSHOT_TIMEOUT), snapshot).await
         }
-        Cluster::Snapshot { what: Some(Whole::Save { file, konsuld }) } => {
+        Cluster::Snapshot { what: Some(SnapshotAction::Save { file, konsuld }) } => {
             cmd_snapshot::run(Snapshot::Save(SaveArgs::to_file(file, konsuld)), context).await
         }
-        Cluster::Snapshot { what: Some(Whole::Restore { file, how }) } => {
-            cmd_snapshot::run(Snapshot::Restore(Restore::of_file(file, how)), context).await
+        Cluster::Snapshot { what: Some(SnapshotAction::Restore { file, how }) } => {
+            cmd_snapshot::run(Snapshot::Restore(Restore::from_file(file, how)), context).await
         }
         Cluster::TransferLeadership { node, to } => transfer(node.or(to), context).await,
         Cluster::CanRestart(args) => restart::run(&args, context).await,
@@ -226,7 +226,7 @@ pub(crate) async fn run(cluster: Cluster, context: &Context) -> anyhow::Result<E
         Cluster::Move(args) => membership::move_votes(&args, context).await,
         Cluster::Digest { index } => {
             let path = Path::new("/v1/cluster/digest").with_some("index", index);
-            let text = |answer: &DigestResponse| format!("{} at index {}", answer.digest, answer.index);
+            let text = |response: &DigestResponse| format!("{} at index {}", response.digest, response.index);
             context.show(&ApiRequest::get(path), text).await
         }
         Cluster::Compare => compare::run(context).await,
@@ -237,7 +237,7 @@ pub(crate) async fn run(cluster: Cluster, context: &Context) -> anyhow::Result<E
 }
 
 async fn init(context: &Context) -> anyhow::Result<Exit> {
-    let request = ApiRequest::post("/v1/cluster/init").patient(ENTER);
+    let request = ApiRequest::post("/v1/cluster/init").extend_timeout(JOIN_TIMEOUT);
     let text = |entered: &JoinedResponse| {
         let sudo = server::sudo();
         format!(
@@ -252,7 +252,8 @@ async fn init(context: &Context) -> anyhow::Result<Exit> {
 async fn join(token: &str, via: Vec<String>, context: &Context) -> anyhow::Result<Exit> {
     // A malformed token is rejected here, without a request.
     let token = Token::parse(token)?.render();
-    let request = ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest { token, via })?.patient(ENTER);
+    let request =
+        ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest { token, via })?.extend_timeout(JOIN_TIMEOUT);
     let text = |entered: &JoinedResponse| {
         if entered.restarts {
             return format!(
@@ -275,17 +276,17 @@ async fn join(token: &str, via: Vec<String>, context: &Context) -> anyhow::Resul
 
 async fn status(context: &Context) -> anyhow::Result<Exit> {
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
-    let agent = if status.agents.is_some() { own_agent(context).await } else { None };
+    let agent = if status.agents.is_some() { describe_agent(context).await } else { None };
     context.output.result(&status, || match status.members.as_slice() {
-        [] => head(&status, agent),
-        them => format!("{}\n\n{}", head(&status, agent), members(them)),
+        [] => summary(&status, agent),
+        them => format!("{}\n\n{}", summary(&status, agent), members(them)),
     })?;
-    context.has_told_of_nodes.set(true);
+    context.has_printed_reachability.set(true);
     Ok(Exit::Done)
 }
 
 /// Describes the answering host if it is an agent, which has forwarded the request for the status.
-async fn own_agent(context: &Context) -> Option<String> {
+async fn describe_agent(context: &Context) -> Option<String> {
     let health = cluster::health(&context.client, "/health/ready").await.ok()?;
     let server = format!("an agent that uses the server {}", health.server?);
     // They name the changes that wait for a server.
@@ -293,7 +294,7 @@ async fn own_agent(context: &Context) -> Option<String> {
 }
 
 /// `agent`: the description of the answering host if it is an agent.
-fn head(status: &ClusterStatus, agent: Option<String>) -> String {
+fn summary(status: &ClusterStatus, agent: Option<String>) -> String {
     let node = &status.node;
     if let Some(waiting) = &node.waiting {
         let mut pairs = vec![("Cluster", "none yet".to_owned()), ("Node", node.name.clone())];
@@ -305,7 +306,7 @@ fn head(status: &ClusterStatus, agent: Option<String>) -> String {
     }
     let mut pairs = vec![
         ("Cluster", Cell::new(if status.cluster_id.is_empty() { "none yet" } else { &status.cluster_id })),
-        ("Leader", leader_in_words(status)),
+        ("Leader", leader_cell(status)),
         ("Term", Cell::new(node.term)),
         ("Quorum", quorum(status)),
         ("Failure tolerance", tolerance(status)),
@@ -323,16 +324,16 @@ fn head(status: &ClusterStatus, agent: Option<String>) -> String {
         let by = own.authority.map_or_else(|| "from files".to_owned(), |number| format!("from CA {number}"));
         pairs.push(("Certificate", Cell::new(format!("until {} ({by})", own.not_after))));
     }
-    pairs.extend(node.warnings.iter().map(|warning| ("Warning", alarming(warning))));
-    pairs.extend(node.read_only.iter().map(|reason| ("Read only", alarming(reason))));
-    pairs.extend(node.fenced.iter().map(|reason| ("Fenced", alarming(reason))));
+    pairs.extend(node.warnings.iter().map(|warning| ("Warning", problem_cell(warning))));
+    pairs.extend(node.read_only.iter().map(|reason| ("Read only", problem_cell(reason))));
+    pairs.extend(node.fenced.iter().map(|reason| ("Fenced", problem_cell(reason))));
     output::fields(&pairs)
 }
 
-fn leader_in_words(status: &ClusterStatus) -> Cell {
+fn leader_cell(status: &ClusterStatus) -> Cell {
     match &status.leader {
         Some(leader) => Cell::new(format!("{} ({})", leader.name, leader.http)),
-        None => alarming(format!("none: {}", leaderless::count(status))),
+        None => problem_cell(format!("none: {}", leaderless::reachable_summary(status))),
     }
 }
 
@@ -340,7 +341,7 @@ fn leader_in_words(status: &ClusterStatus) -> Cell {
 fn own_role(status: &ClusterStatus) -> String {
     match (status.node.role, &status.leader) {
         (Role::Leader, None) => "leader without a majority".to_owned(),
-        (own, _) => Word(own).to_string(),
+        (own, _) => ApiName(own).to_string(),
     }
 }
 
@@ -348,15 +349,15 @@ fn own_role(status: &ClusterStatus) -> String {
 fn quorum(status: &ClusterStatus) -> Cell {
     let voters = status.members.iter().filter(|member| member.voter).count();
     let needed = format!("{} of {voters} voters", majority(voters));
-    if status.has_quorum { Cell::new(needed) } else { alarming(needed + ", lost") }
+    if status.has_quorum { Cell::new(needed) } else { problem_cell(needed + ", lost") }
 }
 
 fn tolerance(status: &ClusterStatus) -> Cell {
     let is_small = status.members.iter().filter(|member| member.voter).count() < 3;
     match (status.leader.is_some(), status.healthy, status.failure_tolerance) {
-        (false, ..) => alarming("0"),
+        (false, ..) => problem_cell("0"),
         (true, None, _) => Cell::new("unknown: the leader has not reported yet"),
-        (true, Some(_), 0) if !is_small => alarming("0"),
+        (true, Some(_), 0) if !is_small => problem_cell("0"),
         (true, Some(_), may_fail) => Cell::new(may_fail),
     }
 }
@@ -364,7 +365,7 @@ fn tolerance(status: &ClusterStatus) -> Cell {
 fn healthy(status: &ClusterStatus) -> Cell {
     match (status.healthy, status.leader.is_some()) {
         (Some(true), _) => Cell::new("yes"),
-        (Some(false), _) | (None, false) => alarming("no"),
+        (Some(false), _) | (None, false) => problem_cell("no"),
         (None, true) => Cell::new("unknown: the leader has not reported yet"),
     }
 }
@@ -378,8 +379,8 @@ fn index(node: &NodeStatus) -> String {
 fn members(members: &[Member]) -> String {
     let has_problems = members.iter().any(|member| member.problem.is_some());
     let row = |m: &Member| {
-        let (role, voter) = (Word(m.role), yes_no(m.voter));
-        let contact = m.last_contact_ms.map_or_else(unknown, silence);
+        let (role, voter) = (ApiName(m.role), yes_no(m.voter));
+        let contact = m.last_contact_ms.map_or_else(unknown, format_last_contact);
         let encryption = m.encryption.clone().unwrap_or_else(unknown);
         let state = state(m.state);
         let mut cells =
@@ -390,14 +391,14 @@ fn members(members: &[Member]) -> String {
     let mut columns = vec!["NODE", "ID", "ROLE", "VOTER", "RPC", "HTTP", "LAG", "LAST CONTACT", "ENCRYPTION", "STATE"];
     columns.extend(has_problems.then_some("PROBLEM"));
     let dispensable = ["HTTP", "ENCRYPTION", "ID", "RPC", "LAST CONTACT", "LAG"];
-    output::table_cut(&columns, &dispensable, members.iter().map(row))
+    output::fitted_table(&columns, &dispensable, members.iter().map(row))
 }
 
 fn state(state: Option<MemberState>) -> Cell {
     match state {
         Some(MemberState::Alive) => Cell::new("alive"),
-        Some(MemberState::Unhealthy) => alarming("unhealthy"),
-        Some(MemberState::Down) => alarming("down"),
+        Some(MemberState::Unhealthy) => problem_cell("unhealthy"),
+        Some(MemberState::Down) => problem_cell("down"),
         None => Cell::new(unknown()),
     }
 }
@@ -407,11 +408,11 @@ fn lag(member: &Member) -> String {
     match (member.lag, member.behind_ms) {
         (None, _) => unknown(),
         (Some(lag), None | Some(0)) => lag.to_string(),
-        (Some(lag), Some(behind_ms)) => format!("{lag} ({})", silence(behind_ms)),
+        (Some(lag), Some(behind_ms)) => format!("{lag} ({})", format_last_contact(behind_ms)),
     }
 }
 
-fn silence(ms: u64) -> String {
+fn format_last_contact(ms: u64) -> String {
     if ms < 10_000 { format!("{ms} ms") } else { format!("{} s", ms / 1_000) }
 }
 
@@ -427,7 +428,7 @@ async fn leader(context: &Context) -> anyhow::Result<Exit> {
     };
     let Some(found) = &leader else {
         context.output.result(&leader, || "no leader".to_owned())?;
-        return Ok(leaderless::end(context).await);
+        return Ok(leaderless::report_failure(context).await);
     };
     context.output.result(&leader, || {
         output::fields(&[
@@ -439,20 +440,20 @@ async fn leader(context: &Context) -> anyhow::Result<Exit> {
     })
 }
 
-fn snapshot(answer: &SnapshotResponse) -> String {
+fn snapshot(response: &SnapshotResponse) -> String {
     output::fields(&[
-        ("Index", answer.index.to_string()),
-        ("Term", answer.term.to_string()),
-        ("Bytes", answer.bytes.to_string()),
-        ("SHA-256", answer.sha256.clone()),
+        ("Index", response.index.to_string()),
+        ("Term", response.term.to_string()),
+        ("Bytes", response.bytes.to_string()),
+        ("SHA-256", response.sha256.clone()),
     ])
 }
 
 async fn transfer(to: Option<String>, context: &Context) -> anyhow::Result<Exit> {
     let request = ApiRequest::put("/v1/cluster/transfer-leadership");
     let request = if to.is_some() { request.json(&TransferRequest { to })? } else { request };
-    let text = |answer: &TransferResponse| {
-        format!("{} leads instead of {}, after {} ms", answer.to.name, answer.from.name, answer.took_ms)
+    let text = |response: &TransferResponse| {
+        format!("{} leads instead of {}, after {} ms", response.to.name, response.from.name, response.took_ms)
     };
     context.show(&request, text).await
 }

@@ -10,32 +10,32 @@ use konsul_api::cluster::{CompareResponse, ComparedMember};
 use std::time::Duration;
 
 /// Timeout: a member may first have to apply a part of the log, and then has to read its whole state.
-const COMPARE: Duration = Duration::from_secs(90);
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
-    let answer = ask(context).await?;
-    context.output.result(&answer, || in_words(&answer))?;
-    Ok(if is_sound(&answer) { Exit::Done } else { Exit::Failed })
+    let response = compare_states(context).await?;
+    context.output.result(&response, || describe(&response))?;
+    Ok(if all_states_match(&response) { Exit::Done } else { Exit::Failed })
 }
 
-pub(crate) async fn ask(context: &Context) -> anyhow::Result<CompareResponse> {
-    let request = ApiRequest::post("/v1/cluster/compare").patient(COMPARE);
+pub(crate) async fn compare_states(context: &Context) -> anyhow::Result<CompareResponse> {
+    let request = ApiRequest::post("/v1/cluster/compare").extend_timeout(COMPARE_TIMEOUT);
     Ok(context.client.json(&request).await?)
 }
 
 /// Returns whether all members are known to hold the same state.
-pub(crate) fn is_sound(answer: &CompareResponse) -> bool {
-    answer.same && answer.members.iter().all(|member| !member.fenced && member.digest.is_some())
+pub(crate) fn all_states_match(response: &CompareResponse) -> bool {
+    response.same && response.members.iter().all(|member| !member.fenced && member.digest.is_some())
 }
 
-pub(crate) fn in_words(answer: &CompareResponse) -> String {
-    format!("{}\n\n{}", verdict(answer), members(answer))
+pub(crate) fn describe(response: &CompareResponse) -> String {
+    format!("{}\n\n{}", verdict(response), members(response))
 }
 
-fn verdict(answer: &CompareResponse) -> String {
-    let known = answer.members.iter().filter(|member| member.digest.is_some()).count();
-    let (index, all) = (answer.index, answer.members.len());
-    match (answer.same, &answer.agreed) {
+fn verdict(response: &CompareResponse) -> String {
+    let known = response.members.iter().filter(|member| member.digest.is_some()).count();
+    let (index, all) = (response.index, response.members.len());
+    match (response.same, &response.agreed) {
         (true, _) if known == all => format!("All {all} hold the same state at index {index}."),
         (true, _) => format!("The {known} of {all} that answered hold the same state at index {index}."),
         (false, Some(_)) => {
@@ -50,19 +50,19 @@ fn verdict(answer: &CompareResponse) -> String {
     }
 }
 
-fn members(answer: &CompareResponse) -> String {
+fn members(response: &CompareResponse) -> String {
     let row = |member: &ComparedMember| {
         let [voter, fenced] = [member.voter, member.fenced].map(yes_no);
         let digest = member.digest.as_ref().or(member.why.as_ref()).map_or("", String::as_str);
-        output::row(&[&member.name, &member.id, &voter, &state(answer, member), &fenced, &digest])
+        output::row(&[&member.name, &member.id, &voter, &state(response, member), &fenced, &digest])
     };
-    output::table(&["NODE", "ID", "VOTER", "STATE", "FENCED", "DIGEST"], answer.members.iter().map(row))
+    output::table(&["NODE", "ID", "VOTER", "STATE", "FENCED", "DIGEST"], response.members.iter().map(row))
 }
 
-fn state(answer: &CompareResponse, member: &ComparedMember) -> &'static str {
-    match (&member.digest, &answer.agreed) {
+fn state(response: &CompareResponse, member: &ComparedMember) -> &'static str {
+    match (&member.digest, &response.agreed) {
         (None, _) => "unknown",
-        (Some(_), _) if answer.same => "same",
+        (Some(_), _) if response.same => "same",
         (Some(digest), Some(agreed)) if digest == agreed => "same",
         (Some(_), Some(_)) => "deviates",
         (Some(_), None) => "disputed",
@@ -73,7 +73,7 @@ fn state(answer: &CompareResponse, member: &ComparedMember) -> &'static str {
 mod tests {
     use super::*;
 
-    fn answer(agreed: Option<&str>, digests: &[Option<&str>]) -> CompareResponse {
+    fn comparison(agreed: Option<&str>, digests: &[Option<&str>]) -> CompareResponse {
         let member = |(id, digest): (u64, &Option<&str>)| ComparedMember {
             id,
             name: format!("n{id}"),
@@ -90,20 +90,24 @@ mod tests {
     #[test]
     fn each_member_is_shown_with_its_state() {
         let table = [
-            (answer(Some("a"), &[Some("a"), Some("a"), Some("a")]), "All 3 hold", ["same", "same", "same"]),
-            (answer(Some("a"), &[Some("a"), Some("a"), None]), "The 2 of 3 that answered", ["same", "same", "unknown"]),
-            (answer(Some("a"), &[Some("a"), Some("b"), Some("a")]), "is fenced", ["same", "deviates", "same"]),
+            (comparison(Some("a"), &[Some("a"), Some("a"), Some("a")]), "All 3 hold", ["same", "same", "same"]),
             (
-                answer(None, &[Some("a"), Some("b"), None]),
+                comparison(Some("a"), &[Some("a"), Some("a"), None]),
+                "The 2 of 3 that answered",
+                ["same", "same", "unknown"],
+            ),
+            (comparison(Some("a"), &[Some("a"), Some("b"), Some("a")]), "is fenced", ["same", "deviates", "same"]),
+            (
+                comparison(None, &[Some("a"), Some("b"), None]),
                 "the correct state is unknown",
                 ["disputed", "disputed", "unknown"],
             ),
         ];
-        for (answer, said, states) in table {
-            assert!(verdict(&answer).contains(said), "{}", verdict(&answer));
-            let found: Vec<&str> = answer.members.iter().map(|member| state(&answer, member)).collect();
+        for (response, text, states) in table {
+            assert!(verdict(&response).contains(text), "{}", verdict(&response));
+            let found: Vec<&str> = response.members.iter().map(|member| state(&response, member)).collect();
             assert_eq!(found, states);
-            assert!(members(&answer).contains("n3"));
+            assert!(members(&response).contains("n3"));
         }
     }
 }

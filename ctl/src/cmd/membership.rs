@@ -3,8 +3,8 @@
 use crate::{
     client::ApiRequest,
     context::Context,
-    exit::{Exit, Stopped, unmet},
-    output::{Word, counted},
+    exit::{Exit, ExitError, unmet},
+    output::{ApiName, counted},
 };
 use anyhow::Context as _;
 use konsul_api::{
@@ -19,15 +19,15 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 /// Timeout of a change, which goes through the log. Leadership may have to move first.
-pub(super) const CHANGE: Duration = Duration::from_secs(30);
+pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between two attempts to give a vote to a member that has not caught up.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Time for the answering node to learn of a change of the voters.
-const LEARN: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(50);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The next step after a request of a move has failed.
-const INCOMPLETE: &str = "the move is incomplete; make sure that no other one runs, and repeat this command";
+const INCOMPLETE_MOVE_HINT: &str = "the move is incomplete; make sure that no other one runs, and repeat this command";
 
 /// A warning that was read.
 #[derive(Debug, clap::Args)]
@@ -49,11 +49,11 @@ pub(crate) enum Change {
 
 impl Change {
     fn path(self) -> String {
-        format!("/v1/cluster/{}", Word(self))
+        format!("/v1/cluster/{}", ApiName(self))
     }
 
     /// Describes the new role of the node.
-    fn is(self) -> &'static str {
+    fn describe_result(self) -> &'static str {
         match self {
             Change::Leave => "has left the cluster and stops",
             Change::Remove => "was removed from the cluster",
@@ -64,8 +64,9 @@ impl Change {
 }
 
 pub(crate) async fn run(change: Change, node: Option<String>, force: bool, context: &Context) -> anyhow::Result<Exit> {
-    let request = ApiRequest::post(change.path()).json(&MembershipRequest { node, force })?.patient(CHANGE);
-    context.show(&request, |answer: &MembershipResponse| in_words(change, answer)).await
+    let request =
+        ApiRequest::post(change.path()).json(&MembershipRequest { node, force })?.extend_timeout(CHANGE_TIMEOUT);
+    context.show(&request, |response: &MembershipResponse| describe(change, response)).await
 }
 
 /// `konsulctl cluster move`.
@@ -134,25 +135,26 @@ pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result
             Step::Promote(id) => promote(id, args.wait, context).await?,
             Step::Lead(id) => {
                 let request = TransferRequest { to: Some(id.to_string()) };
-                let request = ApiRequest::put("/v1/cluster/transfer-leadership").json(&request)?.patient(CHANGE);
+                let request =
+                    ApiRequest::put("/v1/cluster/transfer-leadership").json(&request)?.extend_timeout(CHANGE_TIMEOUT);
                 // Each request names the wanted state, so it may be sent twice.
-                let answer: TransferResponse =
-                    context.client.json_within(&request, CHANGE).await.context(INCOMPLETE)?;
-                context.output.step("lead", &answer, || format!("{} leads", answer.to.name))?;
+                let response: TransferResponse =
+                    context.client.json_with_retry(&request, CHANGE_TIMEOUT).await.context(INCOMPLETE_MOVE_HINT)?;
+                context.output.step("lead", &response, || format!("{} leads", response.to.name))?;
             }
             Step::Demote(id) => {
-                confirm(|member| member.voter || !is_wanted(member), context).await?;
+                verify_voters(|member| member.voter || !is_wanted(member), context).await?;
                 // Only the leader can check the number of voters at the moment of the change.
-                let answer = ask(Change::Demote, id, is_forced, context).await?;
-                if answer.already {
+                let response = request_change(Change::Demote, id, is_forced, context).await?;
+                if response.already {
                     continue;
                 }
-                context.output.step("demote", &answer, || in_words(Change::Demote, &answer))?;
+                context.output.step("demote", &response, || describe(Change::Demote, &response))?;
             }
         }
         is_changed = true;
     }
-    confirm(|member| member.voter == is_wanted(member), context).await?;
+    verify_voters(|member| member.voter == is_wanted(member), context).await?;
     if !is_changed {
         context.output.step("done", &args.voters, || "these members vote already".to_owned())?;
     }
@@ -162,7 +164,7 @@ pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result
 /// Returns whether autopilot's `MinQuorum` is above this number of voters, and warns if so. The voters that the user names take precedence.
 async fn is_below_min_quorum(voters: usize, context: &Context) -> anyhow::Result<bool> {
     let request = ApiRequest::get("/v1/operator/autopilot/configuration");
-    let AutopilotConfiguration { min_quorum, .. } = context.client.json_within(&request, CHANGE).await?;
+    let AutopilotConfiguration { min_quorum, .. } = context.client.json_with_retry(&request, CHANGE_TIMEOUT).await?;
     let is_below = to_u64(voters) < min_quorum;
     if is_below {
         context.output.warn(&format!(
@@ -185,12 +187,12 @@ fn check_majority(status: &ClusterStatus) -> anyhow::Result<()> {
          sudo konsulctl recover run --dry-run",
         status.node.name
     );
-    Err(Stopped::because(Exit::Leaderless, text))
+    Err(ExitError::with_code(Exit::Leaderless, text))
 }
 
 /// Fails unless all members have the expected votes. Otherwise two moves at once could each take the votes that the other one gives.
-async fn confirm(is_expected: impl Fn(&Member) -> bool, context: &Context) -> anyhow::Result<()> {
-    let end = Instant::now() + LEARN;
+async fn verify_voters(is_expected: impl Fn(&Member) -> bool, context: &Context) -> anyhow::Result<()> {
+    let end = Instant::now() + PROPAGATION_TIMEOUT;
     loop {
         let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
         let Some(other) = status.members.iter().find(|member| !is_expected(member)) else { return Ok(()) };
@@ -200,43 +202,43 @@ async fn confirm(is_expected: impl Fn(&Member) -> bool, context: &Context) -> an
                 "{} has {change} its vote meanwhile, perhaps by another move; when that has ended, repeat this command",
                 other.name
             );
-            return Err(Stopped::because(Exit::Partial, text));
+            return Err(ExitError::with_code(Exit::Partial, text));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn promote(id: u64, wait: Duration, context: &Context) -> anyhow::Result<()> {
-    let _busy = context.output.busy("waiting until the member has caught up".to_owned());
+    let _busy = context.output.spinner("waiting until the member has caught up".to_owned());
     let end = Instant::now() + wait;
     loop {
-        let answer = ask(Change::Promote, id, true, context).await?;
-        if answer.done {
-            return context.output.step("promote", &answer, || in_words(Change::Promote, &answer));
+        let response = request_change(Change::Promote, id, true, context).await?;
+        if response.done {
+            return context.output.step("promote", &response, || describe(Change::Promote, &response));
         }
         if Instant::now() >= end {
-            return Err(unmet(format!("{}; repeat this command to continue", in_words(Change::Promote, &answer))));
+            return Err(unmet(format!("{}; repeat this command to continue", describe(Change::Promote, &response))));
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
-async fn ask(change: Change, id: u64, force: bool, context: &Context) -> anyhow::Result<MembershipResponse> {
+async fn request_change(change: Change, id: u64, force: bool, context: &Context) -> anyhow::Result<MembershipResponse> {
     let request = MembershipRequest { node: Some(id.to_string()), force };
-    let request = ApiRequest::post(change.path()).json(&request)?.patient(CHANGE);
-    context.client.json_within(&request, CHANGE).await.context(INCOMPLETE)
+    let request = ApiRequest::post(change.path()).json(&request)?.extend_timeout(CHANGE_TIMEOUT);
+    context.client.json_with_retry(&request, CHANGE_TIMEOUT).await.context(INCOMPLETE_MOVE_HINT)
 }
 
-fn in_words(change: Change, answer: &MembershipResponse) -> String {
-    let MembershipResponse { id, name, already, pending, voters, failure_tolerance, .. } = answer;
+fn describe(change: Change, response: &MembershipResponse) -> String {
+    let MembershipResponse { id, name, already, pending, voters, failure_tolerance, .. } = response;
     if *id == 0 {
-        return format!("{name} {}", change.is());
+        return format!("{name} {}", change.describe_result());
     }
     if let Some(pending) = pending {
         return format!("not yet: {pending}");
     }
     let (before, voters) = (if *already { " (as before)" } else { "" }, counted(*voters, "voter"));
-    format!("{name} (node {id}) {}{before}; {voters}, of which {failure_tolerance} may fail", change.is())
+    format!("{name} (node {id}) {}{before}; {voters}, of which {failure_tolerance} may fail", change.describe_result())
 }
 
 #[cfg(test)]
@@ -244,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn votes_are_added_before_others_are_taken() {
+    fn promotions_precede_demotions() {
         let member = |id: u64, voter: bool| {
             serde_json::json!({ "id": id, "name": format!("n{id}"), "rpc": "", "http": "", "role": "follower", "voter": voter,
                                 "lag": 0, "last_contact_ms": 0 })
@@ -275,7 +277,7 @@ mod tests {
 
     #[test]
     fn the_text_names_the_effect_on_the_cluster() {
-        let answer = MembershipResponse {
+        let response = MembershipResponse {
             id: 3,
             name: "n3".to_owned(),
             done: true,
@@ -285,12 +287,12 @@ mod tests {
             failure_tolerance: 0,
         };
         let removed = "n3 (node 3) was removed from the cluster; 2 voters, of which 0 may fail";
-        assert_eq!(in_words(Change::Remove, &answer), removed);
-        let agent = MembershipResponse { id: 0, name: "web7".to_owned(), ..answer.clone() };
-        assert_eq!(in_words(Change::Remove, &agent), "web7 was removed from the cluster");
-        let again = MembershipResponse { already: true, voters: 1, ..answer.clone() };
-        assert_eq!(in_words(Change::Promote, &again), "n3 (node 3) votes (as before); 1 voter, of which 0 may fail");
-        let later = MembershipResponse { done: false, pending: Some("n3 is 7 entries behind".to_owned()), ..answer };
-        assert_eq!(in_words(Change::Promote, &later), "not yet: n3 is 7 entries behind");
+        assert_eq!(describe(Change::Remove, &response), removed);
+        let agent = MembershipResponse { id: 0, name: "web7".to_owned(), ..response.clone() };
+        assert_eq!(describe(Change::Remove, &agent), "web7 was removed from the cluster");
+        let again = MembershipResponse { already: true, voters: 1, ..response.clone() };
+        assert_eq!(describe(Change::Promote, &again), "n3 (node 3) votes (as before); 1 voter, of which 0 may fail");
+        let later = MembershipResponse { done: false, pending: Some("n3 is 7 entries behind".to_owned()), ..response };
+        assert_eq!(describe(Change::Promote, &later), "not yet: n3 is 7 entries behind");
     }
 }

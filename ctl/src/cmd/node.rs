@@ -64,9 +64,9 @@ pub(crate) async fn run_health(args: &Health, context: &Context) -> anyhow::Resu
         ready: if args.live { None } else { Some(health(&context.client, "/health/ready").await?) },
     };
     context.output.result(&result, || {
-        let told = [("live", &result.live), ("ready", &result.ready)];
+        let reported = [("live", &result.live), ("ready", &result.ready)];
         let lines: Vec<String> =
-            told.iter().filter_map(|(what, health)| health.as_ref().map(|h| in_words(what, h))).collect();
+            reported.iter().filter_map(|(what, health)| health.as_ref().map(|h| describe(what, h))).collect();
         lines.join("\n")
     })?;
     let unwell: Vec<&health::Health> = result.live.iter().chain(&result.ready).filter(|health| !health.ok).collect();
@@ -74,10 +74,10 @@ pub(crate) async fn run_health(args: &Health, context: &Context) -> anyhow::Resu
         return Ok(Exit::Done);
     }
     let is_leaderless = unwell.iter().flat_map(|health| &health.reasons).any(|reason| says_leaderless(reason));
-    Ok(if is_leaderless { leaderless::end(context).await } else { Exit::Failed })
+    Ok(if is_leaderless { leaderless::report_failure(context).await } else { Exit::Failed })
 }
 
-fn in_words(what: &str, health: &health::Health) -> String {
+fn describe(what: &str, health: &health::Health) -> String {
     let warnings: Vec<String> = health.warnings.iter().map(|w| format!("\n  warning: {w}")).collect();
     if health.ok {
         return format!("{what}{}", warnings.concat());
@@ -88,7 +88,7 @@ fn in_words(what: &str, health: &health::Health) -> String {
 
 /// Prints a response as it is.
 pub(crate) async fn print(path: &str, context: &Context) -> anyhow::Result<Exit> {
-    let mut body = context.client.ask(&ApiRequest::get(path)).await?.bytes().await?;
+    let mut body = context.client.send_ok(&ApiRequest::get(path)).await?.bytes().await?;
     if !body.ends_with(b"\n") {
         body.push(b'\n');
     }
@@ -116,13 +116,13 @@ pub(crate) async fn run_address(address: &Address, context: &Context) -> anyhow:
             context
                 .output
                 .result(&leader, || if leader.is_empty() { "no leader".to_owned() } else { leader.clone() })?;
-            Ok(if leader.is_empty() { leaderless::end(context).await } else { Exit::Done })
+            Ok(if leader.is_empty() { leaderless::report_failure(context).await } else { Exit::Done })
         }
         Address::Peers => {
             let peers: Vec<String> = context.client.get("/v1/status/peers").await?;
             context.output.result(&peers, || peers.join("\n"))?;
             let leader: String = context.client.get("/v1/status/leader").await?;
-            Ok(if leader.is_empty() { leaderless::end(context).await } else { Exit::Done })
+            Ok(if leader.is_empty() { leaderless::report_failure(context).await } else { Exit::Done })
         }
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct Notify {
 pub(crate) async fn run(args: &Notify, context: &Context) -> anyhow::Result<Exit> {
     journal::connect("notify");
     let conf = BackupConf::read();
-    let Some(settings) = Settings::of(&conf)? else {
+    let Some(settings) = Settings::from_conf(&conf)? else {
         let why = format!("{NOTIFY_TO} is not set in {FILE}");
         if !args.test {
             context.output.note(&format!("Nothing to do: {why}"));
@@ -43,8 +43,8 @@ pub(crate) async fn run(args: &Notify, context: &Context) -> anyhow::Result<Exit
         }));
     };
     if args.test {
-        let answer = notification::test(&settings, context).await?;
-        context.output.line(escape_text(answer.as_bytes()))?;
+        let response = notification::test(&settings, context).await?;
+        context.output.line(escape_text(response.as_bytes()))?;
         return Ok(Exit::Done);
     }
     match notification::serve(&settings, &conf, context).await? {}

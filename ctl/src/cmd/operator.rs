@@ -1,6 +1,6 @@
 //! `konsulctl operator raft`: the members in the terms of Consul's command line.
 
-use super::membership::CHANGE;
+use super::membership::CHANGE_TIMEOUT;
 use crate::{client::ApiRequest, context::Context, exit::Exit, output, path::Path};
 use konsul_api::operator::{RaftConfiguration, RaftServer, TransferLeader};
 use serde_json::json;
@@ -55,13 +55,13 @@ fn table(configuration: &RaftConfiguration) -> String {
 
 async fn remove(id: Option<String>, address: Option<String>, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::new("/v1/operator/raft/peer").with_some("id", id).with_some("address", address);
-    context.client.ask(&ApiRequest::delete(path).patient(CHANGE)).await?.bytes().await?;
+    context.client.send_ok(&ApiRequest::delete(path).extend_timeout(CHANGE_TIMEOUT)).await?.bytes().await?;
     context.output.result(&json!({ "removed": true }), || "removed".to_owned())
 }
 
 async fn transfer(id: Option<String>, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::new("/v1/operator/raft/transfer-leader").with_some("id", id);
-    let answer: TransferLeader = context.client.json(&ApiRequest::post(path)).await?;
-    context.output.result(&answer, || "another node leads; see `konsulctl cluster leader`".to_owned())?;
-    Ok(if answer.success { Exit::Done } else { Exit::Failed })
+    let response: TransferLeader = context.client.json(&ApiRequest::post(path)).await?;
+    context.output.result(&response, || "another node leads; see `konsulctl cluster leader`".to_owned())?;
+    Ok(if response.success { Exit::Done } else { Exit::Failed })
 }

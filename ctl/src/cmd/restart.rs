@@ -21,11 +21,11 @@ use serde::Serialize;
 use std::time::{Duration, Instant};
 
 /// Interval between checks: a node needs about a second after a restart until it is healthy again.
-const LOOK: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum age of the leader's report. The leader updates it ten times per second.
-const TOLD_LATE: Duration = Duration::from_millis(200);
+const REPORT_AGE_MAX: Duration = Duration::from_millis(200);
 /// A voter that is silent for this time counts as unhealthy, whatever the configuration says.
-const HEARD_WITHIN: Duration = Duration::from_secs(10);
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `konsulctl cluster can-restart`.
 #[derive(Debug, clap::Args)]
@@ -46,17 +46,17 @@ pub(crate) struct CanRestart {
 /// The decision, with its certainty.
 #[derive(Debug, PartialEq, Eq)]
 enum Judgement {
-    Sure(Verdict),
+    Certain(Verdict),
     /// The restart would be possible if nodes that were healthy lately still are. The verdict is used if the leader does not hear from
     /// them.
-    Unheard(Verdict),
+    AwaitingContact(Verdict),
 }
 
 /// The progress that another voter must have shown since the check began.
 #[derive(Debug, Clone, Copy)]
-struct Evidence {
+struct RequiredProgress {
     /// It has answered the leader within this time.
-    waited: Duration,
+    contact_within: Duration,
     /// It has stored the log up to this index.
     index: u64,
 }
@@ -78,42 +78,42 @@ struct Verdict {
 
 pub(crate) async fn run(args: &CanRestart, context: &Context) -> anyhow::Result<Exit> {
     let end = Instant::now() + args.wait;
-    let mut verdict = prepared(args, context).await?;
+    let mut verdict = decide_and_prepare(args, context).await?;
     if !verdict.can_restart && !args.wait.is_zero() {
         context.output.waiting(&format!("waiting for up to {:?} until it can restart: {}", args.wait, verdict.reason));
     }
     while !verdict.can_restart && Instant::now() < end {
-        tokio::time::sleep(LOOK).await;
-        verdict = prepared(args, context).await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        verdict = decide_and_prepare(args, context).await?;
     }
     context.output.result(&verdict, || format!("{}: {}", yes_no(verdict.can_restart), verdict.reason))?;
     Ok(match (verdict.can_restart, verdict.is_leaderless) {
         (true, _) => Exit::Done,
-        (false, true) => leaderless::end(context).await,
+        (false, true) => leaderless::report_failure(context).await,
         (false, false) => Exit::Failed,
     })
 }
 
 /// Decides, and with `--hand-over` also prepares the restart.
-async fn prepared(args: &CanRestart, context: &Context) -> anyhow::Result<Verdict> {
-    let verdict = judged(args, context).await?;
+async fn decide_and_prepare(args: &CanRestart, context: &Context) -> anyhow::Result<Verdict> {
+    let verdict = decide(args, context).await?;
     if verdict.can_restart && verdict.leads_others && args.hand_over {
         return hand_over(verdict, context).await;
     }
     Ok(verdict)
 }
 
-async fn judged(args: &CanRestart, context: &Context) -> anyhow::Result<Verdict> {
-    if let Some(verdict) = of_agent(context).await {
+async fn decide(args: &CanRestart, context: &Context) -> anyhow::Result<Verdict> {
+    if let Some(verdict) = agent_verdict(context).await {
         return Ok(verdict);
     }
-    let verdict = look(context).await?;
+    let verdict = check_majority(context).await?;
     if !(verdict.can_restart && verdict.others_may_restart && args.hand_over) {
         return Ok(verdict);
     }
     match context.client.json::<RestartPermit>(&ApiRequest::post("/v1/cluster/restart-turn")).await {
         // The node that restarted before this one may have stopped since the first check.
-        Ok(_turn) => look(context).await,
+        Ok(_turn) => check_majority(context).await,
         // An older daemon does not support restart turns, and this restart is meant to replace it.
         Err(ClientError::Status { status: StatusCode::NOT_FOUND, .. }) => Ok(verdict),
         Err(ClientError::Status { text, .. }) => Ok(Verdict { can_restart: false, reason: text, ..verdict }),
@@ -123,7 +123,7 @@ async fn judged(args: &CanRestart, context: &Context) -> anyhow::Result<Verdict>
 
 /// Returns the verdict of an agent; `None`: the node is a server. An agent answers only this request itself. It would forward
 /// the others to its server, which then acts for itself.
-async fn of_agent(context: &Context) -> Option<Verdict> {
+async fn agent_verdict(context: &Context) -> Option<Verdict> {
     cluster::health(&context.client, "/health/ready").await.ok()?.server?;
     let reason = "this host is an agent, and the cluster continues without it".to_owned();
     Some(Verdict { can_restart: true, reason, ..Verdict::default() })
@@ -132,21 +132,23 @@ async fn of_agent(context: &Context) -> Option<Verdict> {
 /// Checks the remaining majority. The leader must have heard from its nodes after the check began, because it does not know yet of a node
 /// that died a moment ago. They must also have stored the entries of that time: in an idle cluster, only the entry of the restart lock shows
 /// that their disks work.
-async fn look(context: &Context) -> anyhow::Result<Verdict> {
+async fn check_majority(context: &Context) -> anyhow::Result<Verdict> {
     let began = Instant::now();
     let mut first_index = None;
     loop {
-        let waited = began.elapsed();
+        let contact_within = began.elapsed();
         let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
         let index = *first_index.get_or_insert(status.node.last_log_index);
-        match look_once(context, &status, Evidence { waited, index }).await? {
-            Judgement::Unheard(_) if waited < HEARD_WITHIN => tokio::time::sleep(TOLD_LATE / 2).await,
-            Judgement::Sure(verdict) | Judgement::Unheard(verdict) => return Ok(verdict),
+        match check_once(context, &status, RequiredProgress { contact_within, index }).await? {
+            Judgement::AwaitingContact(_) if contact_within < CONTACT_TIMEOUT => {
+                tokio::time::sleep(REPORT_AGE_MAX / 2).await
+            }
+            Judgement::Certain(verdict) | Judgement::AwaitingContact(verdict) => return Ok(verdict),
         }
     }
 }
 
-async fn look_once(context: &Context, status: &ClusterStatus, needed: Evidence) -> anyhow::Result<Judgement> {
+async fn check_once(context: &Context, status: &ClusterStatus, needed: RequiredProgress) -> anyhow::Result<Judgement> {
     // The health comes from the leader, because only the leader knows which nodes answer.
     if status.members.is_empty() {
         return Ok(judge(status, None, needed));
@@ -159,14 +161,14 @@ async fn look_once(context: &Context, status: &ClusterStatus, needed: Evidence) 
                 ClientError::Status { text, .. } => format!("the health of the other nodes is unknown: {text}"),
                 other => return Err(other.into()),
             };
-            Ok(Judgement::Sure(Verdict { reason, others_may_restart: true, is_leaderless, ..Verdict::default() }))
+            Ok(Judgement::Certain(Verdict { reason, others_may_restart: true, is_leaderless, ..Verdict::default() }))
         }
     }
 }
 
 /// Decides by the node's own status and the leader's report. `None` means that the leader is new and has no report yet. A node does not
 /// count without the `needed` evidence.
-fn judge(status: &ClusterStatus, servers: Option<&[ServerHealth]>, needed: Evidence) -> Judgement {
+fn judge(status: &ClusterStatus, servers: Option<&[ServerHealth]>, needed: RequiredProgress) -> Judgement {
     let name = &status.node.name;
     let voters = status.members.iter().filter(|member| member.voter).count();
     let is_leader = status.leader.as_ref().is_some_and(|leader| leader.id == status.node.id);
@@ -178,7 +180,7 @@ fn judge(status: &ClusterStatus, servers: Option<&[ServerHealth]>, needed: Evide
         others_may_restart: is_one_of_many,
         is_leaderless: false,
     };
-    let sure = |can_restart, reason| Judgement::Sure(verdict(can_restart, reason));
+    let sure = |can_restart, reason| Judgement::Certain(verdict(can_restart, reason));
     let Some(myself) = status.members.iter().find(|member| member.id == status.node.id) else {
         return sure(true, format!("{name} is not in a cluster yet"));
     };
@@ -197,14 +199,15 @@ fn judge(status: &ClusterStatus, servers: Option<&[ServerHealth]>, needed: Evide
     let others = servers.iter().filter(|server| server.voter && server.name != *name);
     let (well, unwell): (Vec<_>, Vec<_>) = others.partition(|server| server.healthy);
     let majority = majority(voters);
-    let (heard, unheard): (Vec<_>, Vec<_>) =
-        well.iter().partition(|server| is_heard(server, needed.waited) && server.last_index >= needed.index);
+    let (heard, unheard): (Vec<_>, Vec<_>) = well
+        .iter()
+        .partition(|server| has_recent_contact(server, needed.contact_within) && server.last_index >= needed.index);
     if heard.len() >= majority {
         return sure(true, format!("{} of {voters} voters are healthy without {name}", heard.len()));
     }
     if well.len() >= majority {
         let named = names(&unheard);
-        return Judgement::Unheard(verdict(
+        return Judgement::AwaitingContact(verdict(
             false,
             format!("the leader has not heard from {named} recently; try again"),
         ));
@@ -218,8 +221,8 @@ fn judge(status: &ClusterStatus, servers: Option<&[ServerHealth]>, needed: Evide
 }
 
 /// Returns whether the leader has heard from the server within the time `waited`.
-fn is_heard(server: &ServerHealth, waited: Duration) -> bool {
-    crate::duration::parse_go(&server.last_contact).is_some_and(|silent| silent + TOLD_LATE <= waited)
+fn has_recent_contact(server: &ServerHealth, waited: Duration) -> bool {
+    crate::duration::parse_go(&server.last_contact).is_some_and(|silent| silent + REPORT_AGE_MAX <= waited)
 }
 
 fn names(servers: &[&ServerHealth]) -> String {
@@ -253,14 +256,14 @@ mod tests {
     /// Returns the verdict for nodes that are (voter, healthy). The first one is asked and leads, and the leader has heard from all of
     /// them.
     fn verdict(nodes: &[(bool, bool)]) -> Verdict {
-        match judged(nodes, Duration::from_secs(1)) {
-            Judgement::Sure(verdict) => verdict,
-            Judgement::Unheard(verdict) => panic!("{verdict:?}"),
+        match decide(nodes, Duration::from_secs(1)) {
+            Judgement::Certain(verdict) => verdict,
+            Judgement::AwaitingContact(verdict) => panic!("{verdict:?}"),
         }
     }
 
     /// Returns the decision at this time after the first request. The leader heard from all others 40 ms before its report.
-    fn judged(nodes: &[(bool, bool)], waited: Duration) -> Judgement {
+    fn decide(nodes: &[(bool, bool)], contact_within: Duration) -> Judgement {
         let name = |at: usize| format!("n{}", at + 1);
         let member = |(at, (voter, _)): (usize, &(bool, bool))| {
             json!({ "id": at + 1, "name": name(at), "rpc": "", "http": "", "role": "follower", "voter": voter,
@@ -281,34 +284,38 @@ mod tests {
         };
         let servers: Vec<_> = nodes.iter().enumerate().map(server).collect();
         let servers: Vec<ServerHealth> = serde_json::from_value(json!(servers)).expect("servers");
-        judge(&serde_json::from_value(status).expect("status"), Some(&servers), Evidence { waited, index: 0 })
+        judge(
+            &serde_json::from_value(status).expect("status"),
+            Some(&servers),
+            RequiredProgress { contact_within, index: 0 },
+        )
     }
 
     #[test]
-    fn a_node_can_restart_if_a_majority_is_well_without_it() {
-        const WELL: (bool, bool) = (true, true);
-        const ILL: (bool, bool) = (true, false);
+    fn a_node_can_restart_if_a_majority_is_healthy_without_it() {
+        const HEALTHY: (bool, bool) = (true, true);
+        const UNHEALTHY: (bool, bool) = (true, false);
         const LEARNER: (bool, bool) = (false, true);
         let table: [(&[_], bool, &str); 9] = [
             (&[], true, "n1 is not in a cluster yet"),
-            (&[WELL], true, "n1 is the only voter: requests wait until it is back"),
-            (&[LEARNER, WELL], true, "n1 is a learner: the others do not need its vote"),
-            (&[WELL, WELL], false, "without n1, 1 of 2 voters would be healthy, but 2 are needed"),
-            (&[WELL, WELL, WELL], true, "2 of 3 voters are healthy without n1"),
+            (&[HEALTHY], true, "n1 is the only voter: requests wait until it is back"),
+            (&[LEARNER, HEALTHY], true, "n1 is a learner: the others do not need its vote"),
+            (&[HEALTHY, HEALTHY], false, "without n1, 1 of 2 voters would be healthy, but 2 are needed"),
+            (&[HEALTHY, HEALTHY, HEALTHY], true, "2 of 3 voters are healthy without n1"),
             (
-                &[WELL, WELL, ILL],
+                &[HEALTHY, HEALTHY, UNHEALTHY],
                 false,
                 "without n1, 1 of 3 voters would be healthy, but 2 are needed; not healthy: n3",
             ),
             // The unhealthy node is the one that restarts, which may repair it. The others are a majority.
-            (&[ILL, WELL, WELL], true, "2 of 3 voters are healthy without n1"),
+            (&[UNHEALTHY, HEALTHY, HEALTHY], true, "2 of 3 voters are healthy without n1"),
             // A learner does not vote.
             (
-                &[WELL, WELL, ILL, LEARNER],
+                &[HEALTHY, HEALTHY, UNHEALTHY, LEARNER],
                 false,
                 "without n1, 1 of 3 voters would be healthy, but 2 are needed; not healthy: n3",
             ),
-            (&[WELL, WELL, WELL, WELL, ILL], true, "3 of 5 voters are healthy without n1"),
+            (&[HEALTHY, HEALTHY, HEALTHY, HEALTHY, UNHEALTHY], true, "3 of 5 voters are healthy without n1"),
         ];
         for (nodes, can_restart, reason) in table {
             let verdict = verdict(nodes);
@@ -317,18 +324,18 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_not_heard_since_it_was_asked_is_not_relied_on() {
-        const ALL: [(bool, bool); 3] = [(true, true); 3];
-        let after = |ms| judged(&ALL, Duration::from_millis(ms));
+    fn a_node_without_contact_since_the_check_began_does_not_count() {
+        const ALL_HEALTHY: [(bool, bool); 3] = [(true, true); 3];
+        let after = |ms| decide(&ALL_HEALTHY, Duration::from_millis(ms));
         for ms in [0, 40, 239] {
-            let Judgement::Unheard(verdict) = after(ms) else { panic!("it is sure after {ms} ms") };
+            let Judgement::AwaitingContact(verdict) = after(ms) else { panic!("it is sure after {ms} ms") };
             assert!(!verdict.can_restart);
         }
-        let Judgement::Unheard(verdict) = after(239) else { panic!("it is sure") };
+        let Judgement::AwaitingContact(verdict) = after(239) else { panic!("it is sure") };
         assert_eq!(verdict.reason, "the leader has not heard from n2, n3 recently; try again");
-        assert!(matches!(after(240), Judgement::Sure(verdict) if verdict.can_restart));
+        assert!(matches!(after(240), Judgement::Certain(verdict) if verdict.can_restart));
         // The check does not wait for an unhealthy node.
-        assert!(matches!(judged(&[(true, true), (true, true), (true, false)], Duration::ZERO), Judgement::Sure(_)));
+        assert!(matches!(decide(&[(true, true), (true, true), (true, false)], Duration::ZERO), Judgement::Certain(_)));
     }
 
     #[test]
@@ -338,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_has_not_looked_yet_is_not_believed() {
+    fn a_leader_without_a_health_report_is_not_trusted() {
         let mut status: ClusterStatus = serde_json::from_value(json!({
             "cluster_id": "c", "leader": null, "has_quorum": true, "members": [], "failure_tolerance": 0, "healthy": null,
             "node": { "id": 1, "name": "n1", "version": "0", "role": "follower", "term": 1, "last_log_index": 0,
@@ -351,7 +358,8 @@ mod tests {
                                  "voter": true, "lag": null, "last_contact_ms": null });
             status.members.push(serde_json::from_value(member).expect("member"));
         }
-        let Judgement::Sure(verdict) = judge(&status, None, Evidence { waited: Duration::from_secs(1), index: 0 })
+        let Judgement::Certain(verdict) =
+            judge(&status, None, RequiredProgress { contact_within: Duration::from_secs(1), index: 0 })
         else {
             panic!("there is nothing to wait for")
         };

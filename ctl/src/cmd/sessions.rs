@@ -54,8 +54,8 @@ pub(crate) struct Id {
 pub(crate) async fn run(sessions: Sessions, context: &Context) -> anyhow::Result<Exit> {
     match sessions {
         Sessions::List { node } => list(node.as_deref(), context).await,
-        Sessions::Info(Id { id }) => info(&found(&id, context).await?, context),
-        Sessions::End(Id { id }) => end(&found(&id, context).await?, context).await,
+        Sessions::Info(Id { id }) => info(&find_session(&id, context).await?, context),
+        Sessions::End(Id { id }) => end(&find_session(&id, context).await?, context).await,
     }
 }
 
@@ -88,7 +88,7 @@ fn seconds(ms: u64) -> String {
     format!("{:?}", Duration::from_secs(ms / 1000))
 }
 
-async fn found(id: &str, context: &Context) -> anyhow::Result<SessionStatus> {
+async fn find_session(id: &str, context: &Context) -> anyhow::Result<SessionStatus> {
     let path = Path::new("/v1/cluster/sessions").with("id", id);
     let page: SessionPage = context.client.get(path).await?;
     let Some(session) = page.sessions.into_iter().next() else {

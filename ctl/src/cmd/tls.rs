@@ -19,7 +19,7 @@ use std::{
 
 /// A certificate is valid from up to this long before its creation, but at most for as long as it is valid afterwards. The clocks of hosts
 /// differ, and one may have been ahead when the certificate was made.
-const BEFORE_MAX: Duration = Duration::from_secs(30 * DAY);
+const BACKDATE_PERIOD_MAX: Duration = Duration::from_secs(30 * DAY);
 const DAY: u64 = 24 * 3600;
 const KEY_MODE: u32 = 0o600;
 const CERTIFICATE_MODE: u32 = 0o644;
@@ -101,7 +101,7 @@ fn run_ca(ca: &Ca, context: &Context) -> anyhow::Result<Exit> {
     files.write(&certificate.pem(), &key)?;
     context
         .output
-        .result(&files.told(None), || format!("created {} and {}", files.certificate.display(), files.key.display()))
+        .result(&files.summary(None), || format!("created {} and {}", files.certificate.display(), files.key.display()))
 }
 
 fn run_node(node: &Node, context: &Context) -> anyhow::Result<Exit> {
@@ -118,7 +118,7 @@ fn run_node(node: &Node, context: &Context) -> anyhow::Result<Exit> {
     let certificate = params.signed_by(&key, &issuer).context("sign the node's certificate")?;
     let files = Files::in_dir(&node.dir, &node.name)?;
     files.write(&certificate.pem(), &key)?;
-    context.output.result(&files.told(Some(&ca_path)), || {
+    context.output.result(&files.summary(Some(&ca_path)), || {
         format!(
             "created {cert} and {key}; for the configuration of {name}:\n\n\
              [tls]\nca_file = {ca:?}\ncert_file = {cert:?}\nkey_file = {key:?}",
@@ -146,7 +146,7 @@ fn params(name: &str, days: u32) -> anyhow::Result<CertificateParams> {
     // Certificates have a resolution of one second.
     let now = Duration::from_secs(now.as_secs());
     let life = Duration::from_secs(u64::from(days) * DAY);
-    params.not_before = date_time_ymd(1970, 1, 1) + now.saturating_sub(BEFORE_MAX.min(life));
+    params.not_before = date_time_ymd(1970, 1, 1) + now.saturating_sub(BACKDATE_PERIOD_MAX.min(life));
     params.not_after = date_time_ymd(1970, 1, 1) + now + life;
     Ok(params)
 }
@@ -207,7 +207,7 @@ impl Files {
         write_new(&self.certificate, certificate.as_bytes(), CERTIFICATE_MODE)
     }
 
-    fn told(&self, ca: Option<&Path>) -> WrittenFiles {
+    fn summary(&self, ca: Option<&Path>) -> WrittenFiles {
         WrittenFiles {
             cert_file: absolute(&self.certificate),
             key_file: absolute(&self.key),

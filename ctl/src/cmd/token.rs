@@ -5,7 +5,7 @@ use crate::{
     context::Context,
     duration,
     exit::{Exit, usage},
-    output::{self, Word},
+    output::{self, ApiName},
 };
 use anyhow::anyhow;
 use konsul_api::{
@@ -33,7 +33,7 @@ const NAMES_MAX: usize = 10;
 )]
 pub(crate) struct Generate {
     /// How long the token is valid, 1m to 720h [default: 1h, or 24h for agents]
-    #[arg(long, value_name = "DURATION", value_parser = duration::text)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::validate)]
     ttl: Option<String>,
     /// How many nodes may join with it [default: 1, or any number of agents]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
@@ -48,7 +48,7 @@ pub(crate) struct Generate {
     #[arg(long, requires = "nodes", conflicts_with_all = ["ttl", "uses", "role"])]
     bootstrap: bool,
     /// Number of these nodes
-    #[arg(long, value_name = "N", requires = "bootstrap", value_parser = nodes())]
+    #[arg(long, value_name = "N", requires = "bootstrap", value_parser = node_count_parser())]
     nodes: Option<u32>,
 }
 
@@ -62,7 +62,7 @@ enum Role {
     Agent,
 }
 
-fn nodes() -> impl clap::builder::TypedValueParser<Value = u32> {
+fn node_count_parser() -> impl clap::builder::TypedValueParser<Value = u32> {
     clap::value_parser!(u32).range(1..=i64::from(BOOTSTRAP_NODES_MAX))
 }
 
@@ -92,15 +92,15 @@ pub(super) async fn generate(args: &Generate, context: &Context) -> anyhow::Resu
         autoscale: args.autoscale.then_some(true),
     };
     let request = ApiRequest::post("/v1/cluster/join-token").json(&request)?;
-    let answer: JoinTokenResponse = context.client.json(&request).await?;
-    context.output.result(&answer, || answer.token.clone())?;
-    let (who, id) = (nodes_text(answer.uses, &Word(answer.role).to_string()), &answer.id);
-    let until = answer.expires_at.as_deref().unwrap_or("it is revoked");
+    let response: JoinTokenResponse = context.client.json(&request).await?;
+    context.output.result(&response, || response.token.clone())?;
+    let (who, id) = (nodes_text(response.uses, &ApiName(response.role).to_string()), &response.id);
+    let until = response.expires_at.as_deref().unwrap_or("it is revoked");
     context.output.note(&format!(
         "For {who}, until {until}. On the new host: konsulctl cluster join -    # and paste it\n\
          To revoke it: konsulctl cluster revoke-token {id}"
     ));
-    if let Some(address) = only_from_here(&answer.token) {
+    if let Some(address) = loopback_only_address(&response.token) {
         context.output.note(&format!(
             "Only new nodes on the same host can use this token, because the cluster's node has the address {address}. \
              For other hosts, set peer.listen or peer.advertise, restart the node, and create another token."
@@ -110,7 +110,7 @@ pub(super) async fn generate(args: &Generate, context: &Context) -> anyhow::Resu
 }
 
 /// Returns an address in the token if all of them are loopback addresses, so that nodes on other hosts cannot use it.
-fn only_from_here(token: &str) -> Option<String> {
+fn loopback_only_address(token: &str) -> Option<String> {
     let token = Token::parse(token).ok()?;
     let is_loopback = |contact: &String| {
         let address = contact.parse::<SocketAddr>().map(|address| address.ip().is_loopback());
@@ -157,7 +157,7 @@ pub(super) async fn list(context: &Context) -> anyhow::Result<Exit> {
         let uses = t.uses.map_or_else(|| "any number".to_owned(), |uses| uses.to_string());
         let used = format!("{} of {uses}", t.used_by.len());
         let expires = t.expires_at.as_deref().unwrap_or("until revoked");
-        output::row(&[&t.id, &state(t.state), &Word(t.role), &used, &expires, &t.created_from, &names(&t.used_by)])
+        output::row(&[&t.id, &state(t.state), &ApiName(t.role), &used, &expires, &t.created_from, &names(&t.used_by)])
     };
     context.output.list(&tokens, "no tokens; create one with `konsulctl cluster generate-token`", || {
         output::table(&["ID", "STATE", "ROLE", "USED", "EXPIRES", "MADE FROM", "USED BY"], tokens.iter().map(row))

@@ -1,7 +1,7 @@
 //! `konsulctl txn` and `konsulctl batch`: several operations in one request.
 
 use crate::{
-    client::{Answer, ApiRequest},
+    client::{ApiRequest, ApiResponse},
     context::Context,
     exit::Exit,
     file,
@@ -40,12 +40,12 @@ pub(crate) struct Batch {
 }
 
 pub(crate) async fn run(txn: &Txn, context: &Context) -> anyhow::Result<Exit> {
-    let answer: TxnResponse = put(context, "/v1/txn", &txn.file).await?.json().await?;
-    context.output.result(&answer, || match &answer.errors {
-        None => results(answer.results.as_deref().unwrap_or_default()),
+    let response: TxnResponse = put(context, "/v1/txn", &txn.file).await?.json().await?;
+    context.output.result(&response, || match &response.errors {
+        None => results(response.results.as_deref().unwrap_or_default()),
         Some(errors) => failures(errors),
     })?;
-    let Some(errors) = answer.errors else { return Ok(Exit::Done) };
+    let Some(errors) = response.errors else { return Ok(Exit::Done) };
     bail!("{} of the operations failed, so none was applied", errors.len())
 }
 
@@ -54,7 +54,7 @@ fn results(results: &[TxnResult]) -> String {
         return "done".to_owned();
     }
     let row = |TxnResult { kv }: &TxnResult| {
-        output::row(&[&text::escape_name(kv.name()), &kv.modify_index, &kv.flags, &display::shown(&kv.value)])
+        output::row(&[&text::escape_name(kv.name()), &kv.modify_index, &kv.flags, &display::table_value(&kv.value)])
     };
     output::table(&["KEY", "INDEX", "FLAGS", "VALUE"], results.iter().map(row))
 }
@@ -65,23 +65,23 @@ fn failures(errors: &[TxnError]) -> String {
 }
 
 pub(crate) async fn run_batch(batch: &Batch, context: &Context) -> anyhow::Result<Exit> {
-    let answer: BatchResponse = put(context, "/v1/batch", &batch.file).await?.json().await?;
+    let response: BatchResponse = put(context, "/v1/batch", &batch.file).await?.json().await?;
     let refused: Vec<String> =
-        answer.results.iter().enumerate().filter(|(_, held)| !**held).map(|(n, _)| n.to_string()).collect();
-    context.output.result(&answer, || {
-        let applied = answer.results.len() - refused.len();
-        let done = if answer.applied { applied } else { 0 };
-        format!("{done} of {} operations applied, index {}", answer.results.len(), answer.index)
+        response.results.iter().enumerate().filter(|(_, held)| !**held).map(|(n, _)| n.to_string()).collect();
+    context.output.result(&response, || {
+        let applied = response.results.len() - refused.len();
+        let done = if response.applied { applied } else { 0 };
+        format!("{done} of {} operations applied, index {}", response.results.len(), response.index)
     })?;
     if refused.is_empty() {
         return Ok(Exit::Done);
     }
-    let rest = if answer.applied { "" } else { ", so none was applied" };
+    let rest = if response.applied { "" } else { ", so none was applied" };
     bail!("the condition of operation {} was not met{rest}", refused.join(", "))
 }
 
 /// Sends the request. Status 409 is a valid response here: it lists the operations that failed.
-async fn put<'a>(context: &'a Context, path: &str, file: &str) -> anyhow::Result<Answer<'a>> {
+async fn put<'a>(context: &'a Context, path: &str, file: &str) -> anyhow::Result<ApiResponse<'a>> {
     let request = ApiRequest::put(path).bytes(file::read_text(file)?);
-    Ok(context.client.ask_or(&request, StatusCode::CONFLICT).await?)
+    Ok(context.client.send_accepting(&request, StatusCode::CONFLICT).await?)
 }

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 /// The commands and addresses that open the page.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-struct Ways {
+struct AccessMethods {
     /// Connects this port of another computer with the server.
     ssh: String,
     /// The page, through that connection or on the host itself.
@@ -23,17 +23,17 @@ struct Ways {
 
 pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
     // Fails with the reason if the page is switched off.
-    drop(context.client.ask(&ApiRequest::get("/ui/")).await?.bytes().await?);
-    let ways = ways(&context.client.servers()[0], &server::host_name());
+    drop(context.client.send_ok(&ApiRequest::get("/ui/")).await?.bytes().await?);
+    let ways = access_methods(&context.client.servers()[0], &server::host_name());
     // A host that is in no cluster yet cannot answer, and its cluster begins without access control.
     let access = context.client.get::<ModeResponse>("/v1/acl/mode").await;
     // Watch mode refuses nothing.
     let is_open = access.map_or(true, |access| access.mode != Mode::On);
-    context.output.result(&ways, || in_words(&ways, is_open, server::sudo()))
+    context.output.result(&ways, || describe(&ways, is_open, server::sudo()))
 }
 
 /// `this_host`: the name of the host that runs this command, for servers that are named by an address on loopback or a socket.
-fn ways(server: &Server, this_host: &str) -> Ways {
+fn access_methods(server: &Server, this_host: &str) -> AccessMethods {
     let (host, port) = match server {
         Server::Tcp { host, port, tls } => {
             let is_here = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
@@ -41,15 +41,15 @@ fn ways(server: &Server, this_host: &str) -> Ways {
         }
         Server::Unix(_) => (this_host, PORT),
     };
-    Ways {
+    AccessMethods {
         ssh: format!("ssh -L {port}:127.0.0.1:{port} {host}"),
         local: format!("http://localhost:{port}/ui/"),
         https: format!("https://{}:8501/ui/", if host.contains(':') { format!("[{host}]") } else { host.to_owned() }),
     }
 }
 
-fn in_words(ways: &Ways, is_open: bool, sudo: &str) -> String {
-    let Ways { ssh, local, https } = ways;
+fn describe(ways: &AccessMethods, is_open: bool, sudo: &str) -> String {
+    let AccessMethods { ssh, local, https } = ways;
     let first = if is_open {
         format!(
             "Access control is not enforced, so everybody in the network could then change everything.\n   \
@@ -84,7 +84,7 @@ mod tests {
             ),
             (tcp("fd00::1", 8500, false), "8500:127.0.0.1:8500 fd00::1", "https://[fd00::1]:8501/ui/"),
         ] {
-            let ways = ways(&server, "db1");
+            let ways = access_methods(&server, "db1");
             assert_eq!((ways.ssh, ways.https.as_str()), (format!("ssh -L {ssh}"), https));
         }
     }

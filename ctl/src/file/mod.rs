@@ -3,7 +3,7 @@
 mod output;
 mod scratch;
 
-pub(crate) use output::{Destination, Stream, WholeFile, parent};
+pub(crate) use output::{AtomicFile, Destination, Stream, parent};
 pub(crate) use scratch::Scratch;
 
 use anyhow::Context as _;
@@ -34,7 +34,7 @@ pub(crate) fn read(path: impl AsRef<Path>) -> anyhow::Result<Vec<u8>> {
 
 /// Returns the text of a file that users edit, in any encoding that editors write.
 pub(crate) fn text_file(path: &Path) -> io::Result<String> {
-    decoded(&fs::read(path)?)
+    decode_text(&fs::read(path)?)
 }
 
 /// Returns the bytes of a small regular file. Another user may have put a pipe or a device in its place.
@@ -53,7 +53,7 @@ pub(crate) fn read_regular(path: &Path) -> io::Result<Vec<u8>> {
 
 /// Returns the text of a file, or of stdin for `-`.
 pub(crate) fn read_text(path: &str) -> anyhow::Result<String> {
-    decoded(&read(path)?).with_context(|| format!("read {}", shown(path)))
+    decode_text(&read(path)?).with_context(|| format!("read {}", display_name(path)))
 }
 
 /// Removes a file, if it exists.
@@ -66,11 +66,11 @@ pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
     }
 }
 
-pub(crate) fn decoded(bytes: &[u8]) -> io::Result<String> {
+pub(crate) fn decode_text(bytes: &[u8]) -> io::Result<String> {
     text::decode(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// Returns the name for messages.
-pub(crate) fn shown(path: &str) -> &str {
+pub(crate) fn display_name(path: &str) -> &str {
     if path == "-" { "stdin" } else { path }
 }

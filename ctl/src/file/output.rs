@@ -1,6 +1,6 @@
 //! Destinations of output. Only a regular file is replaced; everything else is written to in place.
 
-use crate::output::{Output, ReaderGone};
+use crate::output::{Output, StdoutClosed};
 use anyhow::{Context as _, bail};
 use std::{
     fs::{self, OpenOptions},
@@ -15,7 +15,7 @@ const MODE: u32 = 0o600;
 const LINKS_MAX: usize = 40;
 /// Paths that mean standard output. Opening such a path would create a second file position, and the output would overwrite what other
 /// programs write to standard output.
-const STDOUT: [&str; 4] = ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
+const STDOUT_PATHS: [&str; 4] = ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
 
 /// The destination that a path names.
 #[derive(Debug)]
@@ -39,8 +39,8 @@ pub(crate) enum Stream {
 
 impl Destination {
     /// Opens the destination. Opening a pipe waits for its reader. If the command fails later, the reader receives the end of the stream.
-    pub(crate) fn of(path: &Path, output: Output) -> anyhow::Result<Self> {
-        if STDOUT.iter().any(|name| path == Path::new(name)) {
+    pub(crate) fn open(path: &Path, output: Output) -> anyhow::Result<Self> {
+        if STDOUT_PATHS.iter().any(|name| path == Path::new(name)) {
             return Ok(Self::Stream(Stream::Stdout(output)));
         }
         let open = || format!("open {}", path.display());
@@ -51,7 +51,7 @@ impl Destination {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error).with_context(open),
         };
-        let target = if is_there == Some(false) { None } else { replaceable(path).with_context(open)? };
+        let target = if is_there == Some(false) { None } else { resolve_symlinks(path).with_context(open)? };
         if let Some(target) = target {
             return Ok(Self::File(target));
         }
@@ -63,7 +63,7 @@ impl Destination {
 }
 
 /// Returns the path behind all symbolic links, which need not exist, or `None` for a file descriptor of a process.
-fn replaceable(path: &Path) -> io::Result<Option<PathBuf>> {
+fn resolve_symlinks(path: &Path) -> io::Result<Option<PathBuf>> {
     let mut path = path.to_owned();
     for _ in 0..LINKS_MAX {
         let dir = parent(&path).to_owned();
@@ -104,7 +104,7 @@ impl Stream {
             Self::Stdout(output) => output.raw(bytes),
             Self::Open { file, path } => match file.write_all(bytes) {
                 Ok(()) => Ok(()),
-                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(ReaderGone.into()),
+                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(StdoutClosed.into()),
                 Err(error) => Err(error).with_context(|| format!("write to {}", path.display())),
             },
         }
@@ -113,14 +113,14 @@ impl Stream {
 
 /// A file that appears under its name only when it is complete and on disk.
 #[derive(Debug)]
-pub(crate) struct WholeFile {
+pub(crate) struct AtomicFile {
     file: io::BufWriter<fs::File>,
-    partial: PathBuf,
+    temp_path: PathBuf,
     path: PathBuf,
     mode: u32,
 }
 
-impl WholeFile {
+impl AtomicFile {
     /// Replaces a file by one with these bytes.
     pub(crate) fn save(path: PathBuf, bytes: &[u8]) -> anyhow::Result<()> {
         let mut file = Self::create(path)?;
@@ -132,25 +132,25 @@ impl WholeFile {
     pub(crate) fn create(path: PathBuf) -> anyhow::Result<Self> {
         let mut name = path.file_name().with_context(|| format!("{} is not a file name", path.display()))?.to_owned();
         name.push(".partial");
-        let partial = path.with_file_name(name);
-        let file = create_new(&partial).with_context(|| format!("create {}", partial.display()))?;
+        let temp_path = path.with_file_name(name);
+        let file = create_new(&temp_path).with_context(|| format!("create {}", temp_path.display()))?;
         let mode = fs::metadata(&path).map_or(MODE, |old| old.permissions().mode() & MODE);
-        Ok(Self { file: io::BufWriter::new(file), partial, path, mode })
+        Ok(Self { file: io::BufWriter::new(file), temp_path, path, mode })
     }
 
     /// Returns another handle for writing.
     pub(crate) fn handle(&self) -> anyhow::Result<fs::File> {
-        self.file.get_ref().try_clone().with_context(|| format!("write {}", self.partial.display()))
+        self.file.get_ref().try_clone().with_context(|| format!("write {}", self.temp_path.display()))
     }
 
     pub(crate) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
-        self.file.write_all(bytes).with_context(|| format!("write {}", self.partial.display()))
+        self.file.write_all(bytes).with_context(|| format!("write {}", self.temp_path.display()))
     }
 
     /// Flushes all bytes written so far, and returns the temporary path of the file.
     pub(crate) fn flushed(&mut self) -> anyhow::Result<&Path> {
-        self.file.flush().with_context(|| format!("write {}", self.partial.display()))?;
-        Ok(&self.partial)
+        self.file.flush().with_context(|| format!("write {}", self.temp_path.display()))?;
+        Ok(&self.temp_path)
     }
 
     /// Chooses another name in the same directory.
@@ -162,7 +162,7 @@ impl WholeFile {
     pub(crate) fn finish(mut self) -> anyhow::Result<()> {
         let partial = self.flushed()?.to_owned();
         let file = self.file.get_ref();
-        if !is_at(file, &partial) {
+        if !is_same_file(file, &partial) {
             bail!("another process writes {} at the same time; this one saved nothing", self.path.display());
         }
         if self.mode != MODE {
@@ -177,12 +177,12 @@ impl WholeFile {
     }
 }
 
-impl Drop for WholeFile {
+impl Drop for AtomicFile {
     fn drop(&mut self) {
         // After `finish`, the file has another name.
-        if is_at(self.file.get_ref(), &self.partial) {
+        if is_same_file(self.file.get_ref(), &self.temp_path) {
             // The file is incomplete. If removing it fails too, the original error is the one to report.
-            let _ = fs::remove_file(&self.partial);
+            let _ = fs::remove_file(&self.temp_path);
         }
     }
 }
@@ -200,7 +200,7 @@ fn create_new(path: &Path) -> io::Result<fs::File> {
 }
 
 /// Returns whether the path refers to this open file.
-fn is_at(file: &fs::File, path: &Path) -> bool {
+fn is_same_file(file: &fs::File, path: &Path) -> bool {
     let (Ok(open), Ok(named)) = (file.metadata(), fs::symlink_metadata(path)) else { return false };
     (open.dev(), open.ino()) == (named.dev(), named.ino())
 }
@@ -219,10 +219,10 @@ mod tests {
     }
 
     fn replace(path: &Path, bytes: &[u8]) {
-        let Destination::File(path) = Destination::of(path, Output::new(false)).expect("a destination") else {
+        let Destination::File(path) = Destination::open(path, Output::new(false)).expect("a destination") else {
             panic!("{} is no file", path.display());
         };
-        let mut file = WholeFile::create(path).expect("create");
+        let mut file = AtomicFile::create(path).expect("create");
         file.write(bytes).expect("write");
         file.finish().expect("finish");
     }
@@ -234,22 +234,22 @@ mod tests {
     #[test]
     fn a_link_stays_and_its_target_is_replaced() {
         let dir = tempfile::tempdir().expect("directory");
-        let place = |name: &str| dir.path().join(name);
-        fs::create_dir(place("kept")).expect("directory");
-        symlink("kept/there", place("link")).expect("link");
-        symlink("link", place("link to the link")).expect("link");
+        let in_dir = |name: &str| dir.path().join(name);
+        fs::create_dir(in_dir("kept")).expect("directory");
+        symlink("kept/there", in_dir("link")).expect("link");
+        symlink("link", in_dir("link to the link")).expect("link");
         // In the first round, the link refers to a missing file.
         for text in ["first", "second"] {
-            replace(&place("link to the link"), text.as_bytes());
-            assert_eq!(fs::read_to_string(place("kept/there")).expect("read"), text);
+            replace(&in_dir("link to the link"), text.as_bytes());
+            assert_eq!(fs::read_to_string(in_dir("kept/there")).expect("read"), text);
         }
-        assert_eq!(fs::read_link(place("link")).expect("still a link"), Path::new("kept/there"));
+        assert_eq!(fs::read_link(in_dir("link")).expect("still a link"), Path::new("kept/there"));
         assert_eq!(
-            (names(dir.path()), names(&place("kept"))),
+            (names(dir.path()), names(&in_dir("kept"))),
             (vec!["kept".into(), "link".into(), "link to the link".into()], vec!["there".into()])
         );
-        symlink("circle", place("circle")).expect("link");
-        assert!(Destination::of(&place("circle"), Output::new(false)).is_err());
+        symlink("circle", in_dir("circle")).expect("link");
+        assert!(Destination::open(&in_dir("circle"), Output::new(false)).is_err());
     }
 
     #[test]
@@ -276,9 +276,9 @@ mod tests {
         assert_eq!(fs::read_to_string(dir.path().join("victim")).expect("read"), "untouched");
         assert_eq!(names(dir.path()), ["backup", "victim"]);
 
-        let mut first = WholeFile::create(path.clone()).expect("create");
+        let mut first = AtomicFile::create(path.clone()).expect("create");
         first.write(b"first").expect("write");
-        let mut second = WholeFile::create(path.clone()).expect("create");
+        let mut second = AtomicFile::create(path.clone()).expect("create");
         second.write(b"second").expect("write");
         let error = first.finish().expect_err("its file is gone").to_string();
         assert!(error.contains("another process"), "{error}");
@@ -290,8 +290,8 @@ mod tests {
     fn pipes_and_devices_are_written_to_directly() {
         let output = Output::new(false);
         let dir = tempfile::tempdir().expect("directory");
-        for name in STDOUT {
-            let found = Destination::of(Path::new(name), output).expect("a destination");
+        for name in STDOUT_PATHS {
+            let found = Destination::open(Path::new(name), output).expect("a destination");
             assert!(matches!(found, Destination::Stream(Stream::Stdout(_))), "{name}: {found:?}");
         }
         // A file that another program has open is not replaced.
@@ -299,12 +299,12 @@ mod tests {
         fs::write(&path, "before\n").expect("write");
         let open = fs::File::open(&path).expect("open");
         let by_number = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&open));
-        let Destination::Stream(mut stream) = Destination::of(Path::new(&by_number), output).expect("a destination")
+        let Destination::Stream(mut stream) = Destination::open(Path::new(&by_number), output).expect("a destination")
         else {
             panic!("it would be replaced");
         };
         stream.write(b"after\n").expect("write");
         assert_eq!(fs::read_to_string(&path).expect("read"), "before\nafter\n");
-        assert!(Destination::of(dir.path(), output).expect_err("a directory").to_string().contains("specify a file"));
+        assert!(Destination::open(dir.path(), output).expect_err("a directory").to_string().contains("specify a file"));
     }
 }

@@ -12,14 +12,14 @@ use std::{
 /// The free space that temporary files leave on the disk, because a node there must be able to continue.
 const RESERVE_BYTES: u64 = 512 << 20;
 /// Number of bytes that are written between two checks of the free space.
-const LOOK_BYTES: u64 = 16 << 20;
+const SPACE_CHECK_BYTES: u64 = 16 << 20;
 
 /// A temporary file that loses its name before the first byte is written.
 #[derive(Debug)]
 pub(crate) struct Scratch {
     file: fs::File,
     /// Bytes written since the last check of the free space.
-    unseen: u64,
+    unchecked_bytes: u64,
     reserve: u64,
 }
 
@@ -29,12 +29,12 @@ impl Scratch {
         let dir = std::env::temp_dir();
         let file =
             tempfile::tempfile_in(&dir).with_context(|| format!("create a temporary file in {}", dir.display()))?;
-        Ok(Self::of(file))
+        Ok(Self::from_file(file))
     }
 
     /// Wraps an open file that has no usable name.
-    pub(crate) fn of(file: fs::File) -> Self {
-        Self { file, unseen: LOOK_BYTES, reserve: RESERVE_BYTES }
+    pub(crate) fn from_file(file: fs::File) -> Self {
+        Self { file, unchecked_bytes: SPACE_CHECK_BYTES, reserve: RESERVE_BYTES }
     }
 
     /// Returns another handle for writing or reading.
@@ -43,14 +43,14 @@ impl Scratch {
     }
 
     /// Returns a second value for the same file.
-    pub(crate) fn again(&self) -> anyhow::Result<Self> {
-        self.handle().map(Self::of)
+    pub(crate) fn try_clone(&self) -> anyhow::Result<Self> {
+        self.handle().map(Self::from_file)
     }
 
     pub(crate) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
-        self.unseen += to_u64(bytes.len());
-        if self.unseen > LOOK_BYTES {
-            self.look()?;
+        self.unchecked_bytes += to_u64(bytes.len());
+        if self.unchecked_bytes > SPACE_CHECK_BYTES {
+            self.check_space()?;
         }
         self.file.write_all(bytes).context("write a temporary file")
     }
@@ -68,8 +68,8 @@ impl Scratch {
         }
     }
 
-    fn look(&mut self) -> anyhow::Result<()> {
-        self.unseen = 0;
+    fn check_space(&mut self) -> anyhow::Result<()> {
+        self.unchecked_bytes = 0;
         let disk = rustix::fs::fstatvfs(&self.file).context("read the free space for temporary files")?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         if free < self.reserve {
@@ -92,13 +92,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_temporary_file_leaves_room_for_others() {
+    fn a_temporary_file_respects_the_free_space_reserve() {
         let mut scratch = Scratch::create().expect("create");
         scratch.fill(&b"some bytes"[..]).expect("there is room");
         assert_eq!(fs::read(scratch.path()).expect("read"), b"some bytes");
         scratch.reserve = u64::MAX;
         let error = scratch.fill(io::repeat(7)).expect_err("it has no end").to_string();
         assert!(error.contains("TMPDIR"), "{error}");
-        assert!(scratch.file.metadata().expect("metadata").len() <= LOOK_BYTES + 10);
+        assert!(scratch.file.metadata().expect("metadata").len() <= SPACE_CHECK_BYTES + 10);
     }
 }

@@ -9,12 +9,12 @@ use konsul_api::{
 use std::io::{self, IsTerminal as _};
 
 /// Returns a value on one line of a table.
-pub(crate) fn shown(value: &[u8]) -> String {
+pub(crate) fn table_value(value: &[u8]) -> String {
     std::str::from_utf8(value).map_or_else(|_| format!("({} bytes, not text)", value.len()), output::shortened)
 }
 
 /// Returns bytes for stdout: exact for a program, escaped for a terminal.
-pub(crate) fn for_reader(bytes: &[u8], escaped: fn(&[u8]) -> String) -> Vec<u8> {
+pub(crate) fn for_stdout(bytes: &[u8], escaped: fn(&[u8]) -> String) -> Vec<u8> {
     if io::stdout().is_terminal() { escaped(bytes).into_bytes() } else { bytes.to_vec() }
 }
 

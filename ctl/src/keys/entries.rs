@@ -70,7 +70,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Keeps only one of the two names: a program that does not know `key_base64` must not use the inexact name as the key.
-    pub(crate) fn exact(self) -> Self {
+    pub(crate) fn with_exact_key(self) -> Self {
         Self { key: self.key.filter(|_| self.key_base64.is_none()), ..self }
     }
 }
@@ -79,21 +79,21 @@ impl<'a> Entry<'a> {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SequenceError {
     #[error("entry {entry}: expected an object, found {found:?}")]
-    Stray { entry: u64, found: char },
+    UnexpectedChar { entry: u64, found: char },
     #[error("read entry {entry}")]
-    Wrong {
+    InvalidEntry {
         entry: u64,
         #[source]
         source: serde_json::Error,
     },
     #[error("the data ends in the middle of entry {entry}")]
-    Cut { entry: u64 },
+    Truncated { entry: u64 },
     #[error("the array is not closed: the data is incomplete after {entry} entries")]
-    Open { entry: u64 },
+    UnclosedArray { entry: u64 },
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum Shape {
+enum Framing {
     /// Only whitespace so far.
     #[default]
     Unknown,
@@ -105,26 +105,26 @@ enum Shape {
 
 /// Reads JSON objects from a stream of bytes.
 #[derive(Debug, Default)]
-pub(crate) struct Objects {
+pub(crate) struct ObjectReader {
     buffer: Vec<u8>,
     /// The position after the last object.
-    at: usize,
+    offset: usize,
     /// The number of bytes after it when they were parsed last.
     parsed: usize,
-    shape: Shape,
+    shape: Framing,
     /// Number of objects found.
     count: u64,
 }
 
-impl Objects {
+impl ObjectReader {
     /// Returns the number of objects found so far.
     pub(crate) fn count(&self) -> u64 {
         self.count
     }
 
     pub(crate) fn push(&mut self, bytes: &[u8]) {
-        self.buffer.drain(..self.at);
-        self.at = 0;
+        self.buffer.drain(..self.offset);
+        self.offset = 0;
         self.buffer.extend_from_slice(bytes);
     }
 
@@ -132,19 +132,19 @@ impl Objects {
     pub(crate) fn next<'b, T: Deserialize<'b>>(&'b mut self) -> Result<Option<T>, SequenceError> {
         self.skip_separators()?;
         // A large value arrives in many pieces, and parsing it again after each of them would take long.
-        let left = self.buffer.len() - self.at;
-        if left < 2 * self.parsed && !self.buffer[self.at..].contains(&b'}') {
+        let left = self.buffer.len() - self.offset;
+        if left < 2 * self.parsed && !self.buffer[self.offset..].contains(&b'}') {
             return Ok(None);
         }
         self.parsed = left;
         let entry = self.count + 1;
-        let mut rest = serde_json::Deserializer::from_slice(&self.buffer[self.at..]).into_iter();
+        let mut rest = serde_json::Deserializer::from_slice(&self.buffer[self.offset..]).into_iter();
         match rest.next() {
             None => Ok(None),
             Some(Err(error)) if error.is_eof() => Ok(None),
-            Some(Err(source)) => Err(SequenceError::Wrong { entry, source }),
+            Some(Err(source)) => Err(SequenceError::InvalidEntry { entry, source }),
             Some(Ok(object)) => {
-                self.at += rest.byte_offset();
+                self.offset += rest.byte_offset();
                 self.parsed = 0;
                 self.count = entry;
                 Ok(Some(object))
@@ -154,31 +154,31 @@ impl Objects {
 
     /// Returns an error if the sequence is incomplete.
     pub(crate) fn end(&self) -> Result<(), SequenceError> {
-        if self.at < self.buffer.len() {
-            return Err(SequenceError::Cut { entry: self.count + 1 });
+        if self.offset < self.buffer.len() {
+            return Err(SequenceError::Truncated { entry: self.count + 1 });
         }
         match self.shape {
-            Shape::Array => Err(SequenceError::Open { entry: self.count }),
-            Shape::Unknown | Shape::Lines | Shape::Closed => Ok(()),
+            Framing::Array => Err(SequenceError::UnclosedArray { entry: self.count }),
+            Framing::Unknown | Framing::Lines | Framing::Closed => Ok(()),
         }
     }
 
     fn skip_separators(&mut self) -> Result<(), SequenceError> {
-        while let Some(&byte) = self.buffer.get(self.at) {
+        while let Some(&byte) = self.buffer.get(self.offset) {
             match (byte, self.shape) {
-                (b' ' | b'\t' | b'\r' | b'\n', _) | (b',', Shape::Array) => {}
-                (b'[', Shape::Unknown) => self.shape = Shape::Array,
-                (b']', Shape::Array) => self.shape = Shape::Closed,
-                (b'{', Shape::Lines | Shape::Array) => break,
-                (b'{', Shape::Unknown) => {
-                    self.shape = Shape::Lines;
+                (b' ' | b'\t' | b'\r' | b'\n', _) | (b',', Framing::Array) => {}
+                (b'[', Framing::Unknown) => self.shape = Framing::Array,
+                (b']', Framing::Array) => self.shape = Framing::Closed,
+                (b'{', Framing::Lines | Framing::Array) => break,
+                (b'{', Framing::Unknown) => {
+                    self.shape = Framing::Lines;
                     break;
                 }
                 (found, _) => {
-                    return Err(SequenceError::Stray { entry: self.count + 1, found: char::from(found) });
+                    return Err(SequenceError::UnexpectedChar { entry: self.count + 1, found: char::from(found) });
                 }
             }
-            self.at += 1;
+            self.offset += 1;
         }
         Ok(())
     }
@@ -186,10 +186,10 @@ impl Objects {
 
 #[cfg(test)]
 mod tests {
-    use super::{Entry, Objects, SequenceError};
+    use super::{Entry, ObjectReader, SequenceError};
 
     fn objects(text: &str, step: usize) -> Result<Vec<String>, SequenceError> {
-        let mut objects = Objects::default();
+        let mut objects = ObjectReader::default();
         let mut found = Vec::new();
         for piece in text.as_bytes().chunks(step) {
             objects.push(piece);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_found_however_the_bytes_are_cut() {
+    fn objects_are_parsed_at_any_chunk_size() {
         let expected = vec![r#"{"a":"}\"]["}"#.to_owned(), r#"{"b":{"c":[1]}}"#.to_owned()];
         let (one, two) = (&expected[0], &expected[1]);
         for text in [format!("[{one}, {two}]\n"), format!("{one}\n{two}\n"), format!(" \n{one}\r\n\n{two}")] {
@@ -215,21 +215,24 @@ mod tests {
     }
 
     #[test]
-    fn data_that_is_cut_off_is_never_taken_for_whole() {
-        assert!(matches!(objects(r#"[{"a":1},"#, 3), Err(SequenceError::Open { entry: 1 })));
-        assert!(matches!(objects(r#"{"a":1}{"b""#, 3), Err(SequenceError::Cut { entry: 2 })));
-        assert!(matches!(objects("nonsense", 3), Err(SequenceError::Stray { entry: 1, found: 'n' })));
-        assert!(matches!(objects(r#"[{"a":1}] {"b":2}"#, 3), Err(SequenceError::Stray { entry: 2, found: '{' })));
-        assert!(matches!(objects(r#"{"a":1} {"b":}"#, 3), Err(SequenceError::Wrong { entry: 2, .. })));
+    fn truncated_input_is_rejected() {
+        assert!(matches!(objects(r#"[{"a":1},"#, 3), Err(SequenceError::UnclosedArray { entry: 1 })));
+        assert!(matches!(objects(r#"{"a":1}{"b""#, 3), Err(SequenceError::Truncated { entry: 2 })));
+        assert!(matches!(objects("nonsense", 3), Err(SequenceError::UnexpectedChar { entry: 1, found: 'n' })));
+        assert!(matches!(
+            objects(r#"[{"a":1}] {"b":2}"#, 3),
+            Err(SequenceError::UnexpectedChar { entry: 2, found: '{' })
+        ));
+        assert!(matches!(objects(r#"{"a":1} {"b":}"#, 3), Err(SequenceError::InvalidEntry { entry: 2, .. })));
         // Wrong data is not read to its end, which may be far.
         assert!(matches!(
             objects(r#"{"a":1} {"b": nonsense without end"#, 3),
-            Err(SequenceError::Wrong { entry: 2, .. })
+            Err(SequenceError::InvalidEntry { entry: 2, .. })
         ));
     }
 
     #[test]
-    fn entries_of_every_writer_are_read() {
+    fn entries_of_every_export_format_are_read() {
         for text in [
             r#"{"key":"a\nb","value":"eA==","flags":7}"#,
             r#"{"key":"a\nb","flags":7,"value":"eA=="}"#,
@@ -249,7 +252,7 @@ mod tests {
         let answered =
             r#"{"LockIndex":0,"Key":"caf\ufffd","Flags":7,"Value":"eA==","ModifyIndex":2,"KeyBase64":"Y2Fm6Q=="}"#;
         let entry: Entry<'_> = serde_json::from_str(answered).expect("an entry");
-        let line = serde_json::to_string(&entry.exact()).expect("json");
+        let line = serde_json::to_string(&entry.with_exact_key()).expect("json");
         assert_eq!(line, r#"{"key_base64":"Y2Fm6Q==","value":"eA==","flags":7}"#);
         let again: Entry<'_> = serde_json::from_str(&line).expect("an entry");
         assert_eq!((again.name().expect("a name").as_ref(), again.text()), (&b"caf\xe9"[..], None));

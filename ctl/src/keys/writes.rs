@@ -7,14 +7,14 @@ use konsul_api::batch::{BatchOp, BatchRequest, BatchResponse};
 use serde::Deserialize;
 
 /// Maximum number of written keys, and of bytes in keys and values, in one request. In base64, they are still below the server's limit.
-pub(crate) const WRITTEN_MAX: usize = 512;
+pub(crate) const BATCH_WRITES_MAX: usize = 512;
 const BYTES_MAX: usize = 360 * 1024;
 /// Size of a write in JSON without its key and value.
-const WRITE_BYTES: usize = 64;
+const WRITE_OVERHEAD_BYTES: usize = 64;
 /// Maximum number of deletions in one request, whose values `kv undo` puts back together.
-const DELETED_MAX: usize = 4096;
+const BATCH_DELETES_MAX: usize = 4096;
 /// The words of a server before the reason why the history cannot keep the old values.
-const REFUSED: &str = "could not be undone: ";
+const NO_UNDO_PREFIX: &str = "could not be undone: ";
 
 /// A write or deletion of a key.
 pub(crate) struct Write {
@@ -26,8 +26,8 @@ pub(crate) struct Write {
 }
 
 impl Write {
-    pub(crate) fn weight(&self) -> usize {
-        self.key.len() + self.value.as_ref().map_or(0, |(bytes, _)| WRITE_BYTES + bytes.len())
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, |(bytes, _)| WRITE_OVERHEAD_BYTES + bytes.len())
     }
 
     /// Returns whether the key can be part of a batch. A batch is JSON, which holds only text.
@@ -59,12 +59,12 @@ pub(crate) fn batches(
         while let Some(write) = writes.next_if(|next| match (next, batch.last()) {
             (Err(_), _) | (Ok(_), None) => true,
             (Ok(next), Some(last)) => {
-                let count_max = if has_value || next.value.is_some() { written_max } else { DELETED_MAX };
-                last.is_text() && next.is_text() && batch.len() < count_max && bytes + next.weight() <= BYTES_MAX
+                let count_max = if has_value || next.value.is_some() { written_max } else { BATCH_DELETES_MAX };
+                last.is_text() && next.is_text() && batch.len() < count_max && bytes + next.size_bytes() <= BYTES_MAX
             }
         }) {
             let write = write?;
-            bytes += write.weight();
+            bytes += write.size_bytes();
             has_value |= write.value.is_some();
             batch.push(write);
         }
@@ -78,9 +78,11 @@ impl Reply {
     pub(crate) fn written(self) -> anyhow::Result<usize> {
         match self {
             Reply::One(is_written) => Ok(usize::from(is_written)),
-            Reply::Made(answer) if answer.applied => Ok(answer.results.into_iter().filter(|written| *written).count()),
+            Reply::Made(response) if response.applied => {
+                Ok(response.results.into_iter().filter(|written| *written).count())
+            }
             Reply::Made(_) => Ok(0),
-            Reply::Refused { error } => match reason(&error) {
+            Reply::Refused { error } => match no_undo_reason(&error) {
                 Some(why) => bail!(
                     "`konsulctl kv undo` could not restore the deleted keys: {why}; run this again in some minutes, or \
                      delete them with `konsulctl kv delete`"
@@ -92,13 +94,13 @@ impl Reply {
 }
 
 /// Returns whether this is a request of its own: a single value may be larger than a batch, and all keys of a batch are text.
-fn is_alone(batch: &[Write]) -> bool {
+fn needs_own_request(batch: &[Write]) -> bool {
     matches!(batch, [only] if only.value.is_some() || !only.is_text())
 }
 
 /// Returns the request for these writes. With `is_atomic`, it is all or none. Nothing is deleted that `kv undo` could not put back.
 pub(crate) fn request(mut batch: Vec<Write>, is_atomic: bool) -> anyhow::Result<ApiRequest> {
-    if is_alone(&batch) {
+    if needs_own_request(&batch) {
         let write = batch.remove(0);
         let path = Path::kv(&write.key).with_some("cas", write.index);
         return Ok(match write.value {
@@ -125,13 +127,13 @@ pub(crate) fn request(mut batch: Vec<Write>, is_atomic: bool) -> anyhow::Result<
 
 /// Sends one of these batches, and returns the number of writes that applied.
 pub(crate) async fn send(batch: Vec<Write>, is_atomic: bool, context: &Context) -> anyhow::Result<usize> {
-    let valid = if is_alone(&batch) { StatusCode::OK } else { StatusCode::CONFLICT };
-    let answer = context.client.ask_or(&request(batch, is_atomic)?, valid).await?;
-    answer.json::<Reply>().await?.written()
+    let valid = if needs_own_request(&batch) { StatusCode::OK } else { StatusCode::CONFLICT };
+    let response = context.client.send_accepting(&request(batch, is_atomic)?, valid).await?;
+    response.json::<Reply>().await?.written()
 }
 
 /// Returns the reason in a server's message that a change could not be undone.
-pub(crate) fn reason(text: &str) -> Option<&str> {
-    let (_, why) = text.split_once(REFUSED)?;
+pub(crate) fn no_undo_reason(text: &str) -> Option<&str> {
+    let (_, why) = text.split_once(NO_UNDO_PREFIX)?;
     why.split("; ").next()
 }

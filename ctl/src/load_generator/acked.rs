@@ -12,13 +12,13 @@ use std::{
 };
 
 /// The open file, to which keys are appended.
-pub(crate) struct Acked {
+pub(crate) struct AckLog {
     file: fs::File,
     path: PathBuf,
     line: Vec<u8>,
 }
 
-impl Acked {
+impl AckLog {
     /// Creates the file. The content of an earlier run is discarded.
     pub(crate) fn create(path: &Path) -> anyhow::Result<Self> {
         #[cfg_attr(
@@ -53,14 +53,14 @@ pub(crate) fn keys(path: &Path) -> anyhow::Result<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Acked, keys};
+    use super::{AckLog, keys};
     use std::{fs, io::Write as _};
 
     #[test]
     fn complete_lines_are_read_and_a_truncated_one_is_not() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("acked");
-        let mut acked = Acked::create(&path).expect("create");
+        let mut acked = AckLog::create(&path).expect("create");
         for key in ["a/1", "a/2"] {
             acked.add(key).expect("add");
         }
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_something_else_is_refused_with_its_line() {
+    fn a_malformed_file_is_rejected_with_the_line_number() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("acked");
         for (text, line) in [("a/1\n\n", 2), ("a/1\na b\n", 2), ("{\"x\":1}\n", 1)] {

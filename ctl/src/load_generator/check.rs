@@ -35,7 +35,7 @@ async fn read(mut link: Link, keys: &[String], mode: Mode, next: &AtomicUsize) -
         let at = next.fetch_add(1, Ordering::Relaxed);
         let Some(key) = keys.get(at) else { return Ok(missing) };
         let request = format!("GET /v1/kv/{key}{} HTTP/1.1\r\nHost: konsul\r\n\r\n", mode.query());
-        match link.settled(request.as_bytes()).await? {
+        match link.send_with_retry(request.as_bytes()).await? {
             (200, _) => {}
             (404, _) => missing.push(at),
             (status, text) => bail!("{key}: status {status}: {text}"),

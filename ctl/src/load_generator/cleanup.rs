@@ -1,9 +1,9 @@
 //! Restores the cluster at the end of a run: removes the keys that the run wrote.
 
 use super::{
-    data::Data,
+    data::Dataset,
     drive::{self, Plan},
-    load::{self, Via},
+    load::{self, BulkMethod},
 };
 use crate::{client::ClientError, context::Context, path::Path};
 use indicatif::ProgressBar;
@@ -12,8 +12,8 @@ use indicatif::ProgressBar;
 const CLIENTS: usize = 16;
 
 /// Warns if the cluster holds other data. Returns whether the keys of the run are to be removed, because the run creates all of them.
-pub(crate) async fn look(data: &Data, keep: bool, context: &Context) -> Result<bool, ClientError> {
-    let top = listed("", "/", context).await?;
+pub(crate) async fn should_remove_keys(data: &Dataset, keep: bool, context: &Context) -> Result<bool, ClientError> {
+    let top = list_keys("", "/", context).await?;
     let own = data.prefix.split_inclusive('/').next().unwrap_or_default();
     if top.iter().any(|key| key != own) {
         context.output.note("Warning: this cluster holds data; its clients wait longer while it is measured.");
@@ -30,28 +30,28 @@ pub(crate) async fn look(data: &Data, keep: bool, context: &Context) -> Result<b
 }
 
 /// Returns whether there are keys that a run could have written.
-async fn has_keys(data: &Data, context: &Context) -> Result<bool, ClientError> {
+async fn has_keys(data: &Dataset, context: &Context) -> Result<bool, ClientError> {
     // The names end with digits. Listed with the separator 0, a million names become a few lines.
     let numbered = |key: &String| key.strip_prefix(&data.prefix).is_some_and(|rest| rest.starts_with(char::is_numeric));
-    Ok(listed(&data.prefix, "0", context).await?.iter().any(numbered))
+    Ok(list_keys(&data.prefix, "0", context).await?.iter().any(numbered))
 }
 
 /// Lists the keys under a prefix, cut after the separator.
-async fn listed(prefix: &str, separator: &str, context: &Context) -> Result<Vec<String>, ClientError> {
+async fn list_keys(prefix: &str, separator: &str, context: &Context) -> Result<Vec<String>, ClientError> {
     // A stale read is enough: these keys have existed for a while.
     let path = Path::kv(prefix).flag("keys", true).with("separator", separator).flag("stale", true);
     context.client.list(path).await
 }
 
 /// Removes every key of the run, by name. A key that cannot be removed is reported, and the measurement stays valid.
-pub(crate) async fn remove(plan: &Plan, data: &Data, context: &Context) {
+pub(crate) async fn remove(plan: &Plan, data: &Dataset, context: &Context) {
     let removed = async {
         // If nothing was written, for example without a leader, there is nothing to remove.
         if !has_keys(data, context).await? {
             return Ok(());
         }
         let links = drive::connect(plan, CLIENTS).await?;
-        load::run(links, data, Via::Delete, &ProgressBar::hidden()).await
+        load::run(links, data, BulkMethod::Delete, &ProgressBar::hidden()).await
     };
     if let Err(error) = removed.await {
         let prefix = &data.prefix;

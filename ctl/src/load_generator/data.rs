@@ -68,14 +68,14 @@ impl Random {
 
 /// The keys and values of a run.
 #[derive(Debug, Clone)]
-pub(crate) struct Data {
+pub(crate) struct Dataset {
     /// Keys are not percent-encoded, so the prefix may only contain characters that need no encoding.
     pub(crate) prefix: String,
     pub(crate) keys: u64,
     pub(crate) value_bytes: usize,
 }
 
-impl Data {
+impl Dataset {
     pub(crate) fn key(&self, n: u64) -> String {
         format!("{}{n:08}", self.prefix)
     }

@@ -1,11 +1,11 @@
 //! Closed-loop clients: each sends its next request only after the reply to the last one, and not before the request is due.
 
 use super::{
-    acked::Acked,
+    acked::AckLog,
     data::{Failure, Mode},
     link::Link,
-    report::{Recorder, Report, Run},
-    work::Work,
+    report::{Recorder, Report, RunParameters},
+    work::Worker,
 };
 use crate::server::Server;
 use anyhow::{Context as _, bail};
@@ -39,10 +39,10 @@ pub(crate) struct Plan {
     pub(crate) warmup: Duration,
     pub(crate) limit: Limit,
     /// The minimum interval between the starts of two operations of one client.
-    pub(crate) every: Option<Duration>,
+    pub(crate) interval: Option<Duration>,
 }
 
-struct Shared {
+struct RunState {
     /// Operations that start earlier are warm-up.
     begin: Instant,
     end: Option<Instant>,
@@ -53,22 +53,22 @@ struct Shared {
 /// Results that all clients add to.
 struct Tally {
     recorder: Recorder,
-    acked: Option<Acked>,
+    acked: Option<AckLog>,
     /// The time of the last successful operation, or the start of the run before there is one.
-    last: Instant,
+    last_success: Instant,
     longest_gap: Duration,
 }
 
 /// The result of a run.
-pub(crate) struct Measured {
+pub(crate) struct Measurement {
     recorder: Recorder,
     pub(crate) took: Duration,
     /// The longest time without a successful operation.
     longest_gap: Duration,
 }
 
-impl Measured {
-    pub(crate) fn report(&self, op: &'static str, mode: Option<Mode>, run: &Run) -> Report {
+impl Measurement {
+    pub(crate) fn report(&self, op: &'static str, mode: Option<Mode>, run: &RunParameters) -> Report {
         let mut report = self.recorder.report(op, mode, run);
         report.longest_gap_ms = Some(millis(self.longest_gap));
         report
@@ -78,13 +78,13 @@ impl Measured {
 impl Tally {
     /// Extends the longest gap if no operation has succeeded until `now`.
     fn gap_until(&mut self, now: Instant) {
-        self.longest_gap = self.longest_gap.max(now.saturating_duration_since(self.last));
+        self.longest_gap = self.longest_gap.max(now.saturating_duration_since(self.last_success));
     }
 }
 
-impl Shared {
+impl RunState {
     /// Returns whether to start another operation. `Some(true)` means that it is also counted.
-    fn next(&self, now: Instant) -> Option<bool> {
+    fn next_operation(&self, now: Instant) -> Option<bool> {
         if now < self.begin {
             return Some(false);
         }
@@ -102,38 +102,38 @@ impl Shared {
         let mut tally = lock(&self.tally);
         tally.recorder.record(now - begun, outcome);
         if outcome.is_ok() {
-            tally.gap_until(self.in_time(now));
-            tally.last = tally.last.max(now);
+            tally.gap_until(self.clamp_to_end(now));
+            tally.last_success = tally.last_success.max(now);
         }
     }
 
     /// Limits a time to the end of the run. Most clients have stopped after it, so a pause without successes is not a gap.
-    fn in_time(&self, now: Instant) -> Instant {
+    fn clamp_to_end(&self, now: Instant) -> Instant {
         self.end.map_or(now, |end| now.min(end))
     }
 
     /// Records an acknowledged key, if that was requested.
-    fn acknowledge(&self, work: &Work) -> anyhow::Result<()> {
+    fn acknowledge(&self, work: &Worker) -> anyhow::Result<()> {
         let mut tally = lock(&self.tally);
         tally.acked.as_mut().map_or(Ok(()), |acked| acked.add(&work.key()))
     }
 }
 
 /// Runs the clients: first the warm-up, then the measurement. Each key that they write is added to `acked` when it is acknowledged.
-pub(crate) async fn run(plan: &Plan, works: Vec<Work>, acked: Option<Acked>) -> anyhow::Result<Measured> {
+pub(crate) async fn run(plan: &Plan, works: Vec<Worker>, acked: Option<AckLog>) -> anyhow::Result<Measurement> {
     let links = connect(plan, works.len()).await?;
     let begin = Instant::now() + plan.warmup;
     let (end, remaining) = match plan.limit {
         Limit::Time(time) => (Some(begin + time), 0),
         Limit::Requests(requests) => (None, requests),
     };
-    let tally = Tally { recorder: Recorder::new()?, acked, last: begin, longest_gap: Duration::ZERO };
-    let shared = Arc::new(Shared { begin, end, remaining: AtomicU64::new(remaining), tally: Mutex::new(tally) });
+    let tally = Tally { recorder: Recorder::new()?, acked, last_success: begin, longest_gap: Duration::ZERO };
+    let shared = Arc::new(RunState { begin, end, remaining: AtomicU64::new(remaining), tally: Mutex::new(tally) });
     let mut clients = JoinSet::new();
     let count = u32::try_from(works.len()).context("too many clients")?;
     for ((work, link), n) in works.into_iter().zip(links).zip(0..) {
         // The clients start one after the other, not all at once.
-        let pace = plan.every.map(|every| {
+        let pace = plan.interval.map(|every| {
             let mut pace = interval_at((Instant::now() + every * n / count).into(), every);
             // Operations that were missed because of a late response are skipped, not sent in a burst.
             pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -146,10 +146,10 @@ pub(crate) async fn run(plan: &Plan, works: Vec<Work>, acked: Option<Acked>) -> 
     }
     let now = Instant::now();
     let shared = Arc::into_inner(shared).context("a client is left")?;
-    let stopped = shared.in_time(now);
+    let stopped = shared.clamp_to_end(now);
     let mut tally = shared.tally.into_inner().unwrap_or_else(PoisonError::into_inner);
     tally.gap_until(stopped);
-    Ok(Measured {
+    Ok(Measurement {
         recorder: tally.recorder,
         took: now.saturating_duration_since(begin),
         longest_gap: tally.longest_gap,
@@ -179,21 +179,26 @@ pub(crate) async fn connect(plan: &Plan, count: usize) -> anyhow::Result<Vec<Lin
 }
 
 /// Waits until the client's next operation is due, or until the run ends, after which no operation starts.
-async fn due(pace: &mut Interval, end: Option<Instant>) {
+async fn wait_until_due(pace: &mut Interval, end: Option<Instant>) {
     _ = match end {
         Some(end) => timeout_at(end.into(), pace.tick()).await,
         None => Ok(pace.tick().await),
     };
 }
 
-async fn client(mut work: Work, mut link: Link, mut pace: Option<Interval>, shared: Arc<Shared>) -> anyhow::Result<()> {
+async fn client(
+    mut work: Worker,
+    mut link: Link,
+    mut pace: Option<Interval>,
+    shared: Arc<RunState>,
+) -> anyhow::Result<()> {
     let mut now = Instant::now();
     loop {
         if let Some(pace) = &mut pace {
-            due(pace, shared.end).await;
+            wait_until_due(pace, shared.end).await;
             now = Instant::now();
         }
-        let Some(counts) = shared.next(now) else { return Ok(()) };
+        let Some(counts) = shared.next_operation(now) else { return Ok(()) };
         let begun = now;
         let outcome = work.step(&mut link).await;
         now = Instant::now();

@@ -2,7 +2,7 @@
 
 use super::{
     data::Failure,
-    wire::{Reply, Wire},
+    wire::{HttpConnection, Reply},
 };
 use crate::server::Server;
 use anyhow::bail;
@@ -10,40 +10,40 @@ use std::{sync::Arc, time::Duration};
 use tokio::time;
 
 /// Pause after a failed connection: a client that retries a dead port in a tight loop would only measure itself.
-const PAUSE: Duration = Duration::from_millis(20);
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// Enough attempts to outlast an election, or a node that catches up: some seconds.
-const TRIES: u32 = 8;
-const BACKOFF: Duration = Duration::from_millis(250);
+const ATTEMPTS_MAX: u32 = 8;
+const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 
 /// Sends requests to one of several servers.
 pub(crate) struct Link {
     servers: Arc<[Server]>,
     /// Position of the current server.
-    at: usize,
+    server_index: usize,
     timeout: Duration,
-    wire: Option<Wire>,
+    connection: Option<HttpConnection>,
 }
 
 impl Link {
     /// Starts with the server `first`, modulo the number of servers.
     pub(crate) fn new(servers: Arc<[Server]>, first: usize, timeout: Duration) -> Self {
-        let at = first % servers.len();
-        Self { servers, at, timeout, wire: None }
+        let server_index = first % servers.len();
+        Self { servers, server_index, timeout, connection: None }
     }
 
     /// Connects, unless there is a connection.
     pub(crate) async fn open(&mut self) -> Result<(), Failure> {
-        if self.wire.is_some() {
+        if self.connection.is_some() {
             return Ok(());
         }
-        match Wire::connect(&self.servers[self.at], self.timeout).await {
+        match HttpConnection::connect(&self.servers[self.server_index], self.timeout).await {
             Ok(wire) => {
-                self.wire = Some(wire);
+                self.connection = Some(wire);
                 Ok(())
             }
             Err(e) => {
-                self.at = (self.at + 1) % self.servers.len();
-                time::sleep(PAUSE).await;
+                self.server_index = (self.server_index + 1) % self.servers.len();
+                time::sleep(RECONNECT_DELAY).await;
                 Err(e)
             }
         }
@@ -57,7 +57,7 @@ impl Link {
 
     /// Sends a request and retries it while that may help, for as long as an election may take. Returns the status and, unless it is 200,
     /// the text of the first response that a retry would not change. Only for requests that may be repeated.
-    pub(crate) async fn settled(&mut self, request: &[u8]) -> anyhow::Result<(u16, String)> {
+    pub(crate) async fn send_with_retry(&mut self, request: &[u8]) -> anyhow::Result<(u16, String)> {
         let mut tries = 0;
         loop {
             tries += 1;
@@ -72,22 +72,22 @@ impl Link {
                 }
                 Err(e) => e.to_string(),
             };
-            if tries == TRIES {
-                bail!("{failure}, after {TRIES} tries");
+            if tries == ATTEMPTS_MAX {
+                bail!("{failure}, after {ATTEMPTS_MAX} tries");
             }
-            time::sleep(BACKOFF * tries).await;
+            time::sleep(RETRY_BACKOFF * tries).await;
         }
     }
 
     pub(crate) async fn send(&mut self, request: &[u8]) -> Result<(), Failure> {
-        if self.wire.as_ref().is_some_and(|w| !w.is_reusable) {
-            self.wire = None;
+        if self.connection.as_ref().is_some_and(|w| !w.is_reusable) {
+            self.connection = None;
         }
         self.open().await?;
-        self.wire.as_mut().ok_or(Failure::Closed)?.send(request).await
+        self.connection.as_mut().ok_or(Failure::Closed)?.send(request).await
     }
 
     pub(crate) async fn receive(&mut self, extra: Duration) -> Result<Reply<'_>, Failure> {
-        self.wire.as_mut().ok_or(Failure::Closed)?.receive(extra).await
+        self.connection.as_mut().ok_or(Failure::Closed)?.receive(extra).await
     }
 }

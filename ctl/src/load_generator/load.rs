@@ -1,7 +1,7 @@
 //! Writes the keys of a benchmark, many per request.
 
 use super::{
-    data::{Data, Random},
+    data::{Dataset, Random},
     link::Link,
     wire::put,
 };
@@ -25,7 +25,7 @@ const OP_BYTES: u64 = 128;
 
 /// How keys are written in bulk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Via {
+pub(crate) enum BulkMethod {
     /// PUT /v1/txn, up to 64 keys each
     Txn,
     /// PUT /v1/batch, up to 512 keys each; Konsul only
@@ -37,9 +37,9 @@ pub(crate) enum Via {
     Delete,
 }
 
-impl Via {
+impl BulkMethod {
     /// Returns the number of keys per request.
-    fn keys(self, data: &Data) -> u64 {
+    fn keys_per_request(self, data: &Dataset) -> u64 {
         let value = to_u64(data.value_bytes);
         let fit = BODY_BYTES_MAX / (value.saturating_mul(4) / 3 + OP_BYTES);
         match self {
@@ -52,14 +52,20 @@ impl Via {
 }
 
 /// Writes or removes every key.
-pub(crate) async fn run(links: Vec<Link>, data: &Data, via: Via, bar: &ProgressBar) -> anyhow::Result<()> {
+pub(crate) async fn run(links: Vec<Link>, data: &Dataset, via: BulkMethod, bar: &ProgressBar) -> anyhow::Result<()> {
     let next = AtomicU64::new(0);
     try_join_all(links.into_iter().map(|link| client(link, data, via, &next, bar))).await?;
     Ok(())
 }
 
-async fn client(mut link: Link, data: &Data, via: Via, next: &AtomicU64, bar: &ProgressBar) -> anyhow::Result<()> {
-    let step = via.keys(data);
+async fn client(
+    mut link: Link,
+    data: &Dataset,
+    via: BulkMethod,
+    next: &AtomicU64,
+    bar: &ProgressBar,
+) -> anyhow::Result<()> {
+    let step = via.keys_per_request(data);
     loop {
         let first = next.fetch_add(step, Ordering::Relaxed);
         if first >= data.keys {
@@ -71,7 +77,7 @@ async fn client(mut link: Link, data: &Data, via: Via, next: &AtomicU64, bar: &P
     }
 }
 
-fn request(data: &Data, via: Via, first: u64, count: u64) -> anyhow::Result<Vec<u8>> {
+fn request(data: &Dataset, via: BulkMethod, first: u64, count: u64) -> anyhow::Result<Vec<u8>> {
     // Equal keys get equal values, so two clusters loaded with the same options hold the same data.
     let mut random = Random::new(first);
     let mut pairs = (first..first + count).map(|n| (data.key(n), data.value(&mut random)));
@@ -82,14 +88,14 @@ fn request(data: &Data, via: Via, first: u64, count: u64) -> anyhow::Result<Vec<
         Ok(("/v1/txn".to_owned(), serde_json::to_vec(&ops).context("encode a transaction")?))
     };
     let (path, body) = match via {
-        Via::Txn => txn(pairs.map(|(key, value)| op("set", key, value)).collect()),
-        Via::Delete => txn((first..first + count).map(|n| op("delete", data.key(n), Vec::new())).collect()),
-        Via::Batch => {
+        BulkMethod::Txn => txn(pairs.map(|(key, value)| op("set", key, value)).collect()),
+        BulkMethod::Delete => txn((first..first + count).map(|n| op("delete", data.key(n), Vec::new())).collect()),
+        BulkMethod::Batch => {
             let ops = pairs.map(|(key, value)| BatchOp::Set { key, value, flags: 0 }).collect();
             let batch = BatchRequest { atomic: false, ops };
             Ok(("/v1/batch".to_owned(), serde_json::to_vec(&batch).context("encode a batch")?))
         }
-        Via::Put => {
+        BulkMethod::Put => {
             let (key, value) = pairs.next().context("a request has a key")?;
             Ok((format!("/v1/kv/{key}"), value))
         }
@@ -98,7 +104,7 @@ fn request(data: &Data, via: Via, first: u64, count: u64) -> anyhow::Result<Vec<
 }
 
 async fn write(link: &mut Link, request: &[u8]) -> anyhow::Result<()> {
-    match link.settled(request).await.context("load keys")? {
+    match link.send_with_retry(request).await.context("load keys")? {
         (200, _) => Ok(()),
         (status, text) => bail!("load keys: status {status}: {text}"),
     }

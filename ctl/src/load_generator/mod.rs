@@ -20,14 +20,14 @@ use crate::{
     path::Path,
     server::Server,
 };
-use acked::Acked;
+use acked::AckLog;
 use anyhow::{Context as _, bail};
-use data::{Data, Mode};
+use data::{Dataset, Mode};
 use discovery::BenchService;
 use drive::{Limit, Plan};
 use konsul_api::cluster::Leader;
-use load::Via;
-use report::{Report, Run, Watchers};
+use load::BulkMethod;
+use report::{Report, RunParameters, Watchers};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{
     sync::{
@@ -36,15 +36,15 @@ use std::{
     },
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
-use watchers::Subject;
-use work::{Op, Work};
+use watchers::WatchTarget;
+use work::{Op, Worker};
 
 /// Number of clients that write missing keys before a read benchmark.
 const LOAD_CLIENTS: usize = 16;
 
 /// Options of every benchmark.
 #[derive(Debug)]
-pub(crate) struct Common {
+pub(crate) struct CommonOptions {
     pub(crate) value_size: u32,
     pub(crate) prefix: String,
     pub(crate) spread: bool,
@@ -54,8 +54,8 @@ pub(crate) struct Common {
 
 /// Options of the closed loops.
 #[derive(Debug)]
-pub(crate) struct Load {
-    pub(crate) common: Common,
+pub(crate) struct LoadOptions {
+    pub(crate) common: CommonOptions,
     pub(crate) clients: u32,
     pub(crate) duration: Duration,
     pub(crate) requests: Option<u64>,
@@ -66,7 +66,7 @@ pub(crate) struct Load {
 
 /// Options of the closed loops about services and sessions.
 #[derive(Debug)]
-pub(crate) struct Loop {
+pub(crate) struct LoopOptions {
     pub(crate) clients: u32,
     pub(crate) duration: Duration,
     pub(crate) warmup: Duration,
@@ -75,8 +75,8 @@ pub(crate) struct Loop {
 
 /// Options of a run with blocking queries.
 #[derive(Debug)]
-pub(crate) struct Watch {
-    pub(crate) common: Common,
+pub(crate) struct WatchOptions {
+    pub(crate) common: CommonOptions,
     pub(crate) watchers: u32,
     pub(crate) rounds: u32,
     pub(crate) service: bool,
@@ -85,11 +85,11 @@ pub(crate) struct Watch {
 
 /// Options of a run that only writes keys.
 #[derive(Debug)]
-pub(crate) struct Bulk {
-    pub(crate) common: Common,
+pub(crate) struct BulkOptions {
+    pub(crate) common: CommonOptions,
     pub(crate) keys: u64,
     pub(crate) clients: u32,
-    pub(crate) via: Via,
+    pub(crate) via: BulkMethod,
 }
 
 /// Accepts a key or a prefix that needs no percent-encoding, because encoding would cost time in the measured loop.
@@ -101,7 +101,7 @@ pub(crate) fn plain_key(text: &str) -> Result<String, String> {
 pub(crate) async fn closed_loop(
     name: &'static str,
     op: Op,
-    load: &Load,
+    load: &LoadOptions,
     mode: Option<Mode>,
     context: &Context,
 ) -> anyhow::Result<Report> {
@@ -109,67 +109,67 @@ pub(crate) async fn closed_loop(
     let plan = loop_plan(load, context).await?;
     let measured = async {
         if mode.is_some() {
-            fill(&plan, &data, context).await?;
+            preload_keys(&plan, &data, context).await?;
         }
-        let works = (1..=u64::from(load.clients)).map(|seed| Work::new(op, data.clone(), seed)).collect();
+        let works = (1..=u64::from(load.clients)).map(|seed| Worker::new(op, data.clone(), seed)).collect();
         drive::run(&plan, works, None).await
     };
-    let measured = tidily(measured, &load.common, &data, &plan, context).await?;
-    Ok(measured.report(name, mode, &load.run(load.keys, measured.took)))
+    let measured = with_cleanup(measured, &load.common, &data, &plan, context).await?;
+    Ok(measured.report(name, mode, &load.run_parameters(load.keys, measured.took)))
 }
 
-pub(crate) async fn discover(
+pub(crate) async fn run_discovery(
     name: &'static str,
     op: Op,
-    pace: Loop,
+    pace: LoopOptions,
     instances: u64,
     context: &Context,
 ) -> anyhow::Result<Report> {
-    let Loop { clients, duration, warmup, spread } = pace;
-    let common = Common { value_size: 0, prefix: "bench/".to_owned(), spread, leader_only: false, keep: false };
-    let load = Load { common, clients, duration, requests: None, keys: instances, warmup, rate: None };
+    let LoopOptions { clients, duration, warmup, spread } = pace;
+    let common = CommonOptions { value_size: 0, prefix: "bench/".to_owned(), spread, leader_only: false, keep: false };
+    let load = LoadOptions { common, clients, duration, requests: None, keys: instances, warmup, rate: None };
     let plan = loop_plan(&load, context).await?;
     let data = data(&load.common, instances)?;
     let fleet = BenchService::of(&data);
-    let measured = with_fleet(&plan, &fleet, async {
-        let works = (1..=u64::from(clients)).map(|seed| Work::new(op, data.clone(), seed)).collect();
+    let measured = with_instances(&plan, &fleet, async {
+        let works = (1..=u64::from(clients)).map(|seed| Worker::new(op, data.clone(), seed)).collect();
         drive::run(&plan, works, None).await
     });
     let measured = measured.await?;
-    Ok(measured.report(name, None, &load.run(instances, measured.took)))
+    Ok(measured.report(name, None, &load.run_parameters(instances, measured.took)))
 }
 
 /// Registers instances of a service, measures with them, and removes them, also after Ctrl-C.
-async fn with_fleet<T>(
+async fn with_instances<T>(
     plan: &Plan,
     fleet: &BenchService,
     measured: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
     let mut links = drive::connect(plan, 1).await?;
     let link = links.first_mut().context("a connection")?;
-    if fleet.instances > 0 && fleet.is_taken(link).await? {
+    if fleet.instances > 0 && fleet.exists(link).await? {
         bail!("the service {} exists already, maybe from an interrupted run; deregister it first", fleet.name);
     }
     let work = async {
         fleet.register(link).await?;
         measured.await
     };
-    let result = interrupt::fails(Box::pin(work)).await;
+    let result = interrupt::fail_on_ctrl_c(Box::pin(work)).await;
     let mut links = drive::connect(plan, 1).await?;
     fleet.remove(links.first_mut().context("a connection")?).await?;
     result
 }
 
 /// Measures, and removes the keys of the run, also if the run fails or is interrupted.
-async fn tidily<T>(
+async fn with_cleanup<T>(
     measured: impl Future<Output = anyhow::Result<T>>,
-    common: &Common,
-    data: &Data,
+    common: &CommonOptions,
+    data: &Dataset,
     plan: &Plan,
     context: &Context,
 ) -> anyhow::Result<T> {
-    let is_temporary = cleanup::look(data, common.keep, context).await?;
-    let result = interrupt::fails(Box::pin(measured)).await;
+    let is_temporary = cleanup::should_remove_keys(data, common.keep, context).await?;
+    let result = interrupt::fail_on_ctrl_c(Box::pin(measured)).await;
     if is_temporary {
         cleanup::remove(plan, data, context).await;
     }
@@ -177,61 +177,61 @@ async fn tidily<T>(
 }
 
 /// Writes keys with names that only this run uses, so that a key found later was written by this run and not by an earlier one.
-pub(crate) async fn put_once(load: &Load, acked: Acked, context: &Context) -> anyhow::Result<Report> {
+pub(crate) async fn put_once(load: &LoadOptions, acked: AckLog, context: &Context) -> anyhow::Result<Report> {
     let plan = loop_plan(load, context).await?;
     let run = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock is before 1970")?.as_nanos();
     let mut data = data(&load.common, 0)?;
     // The keys are kept, because `bench check` reads them.
-    cleanup::look(&data, true, context).await?;
+    cleanup::should_remove_keys(&data, true, context).await?;
     data.prefix.push_str(&format!("{run:x}/"));
     let next = Arc::new(AtomicU64::new(0));
-    let works =
-        (1..=u64::from(load.clients)).map(|seed| Work::new(Op::PutOnce, data.clone(), seed).counting(next.clone()));
+    let works = (1..=u64::from(load.clients))
+        .map(|seed| Worker::new(Op::PutOnce, data.clone(), seed).with_key_counter(next.clone()));
     let measured = drive::run(&plan, works.collect(), Some(acked)).await?;
-    Ok(measured.report("put", None, &load.run(next.load(Ordering::Relaxed), measured.took)))
+    Ok(measured.report("put", None, &load.run_parameters(next.load(Ordering::Relaxed), measured.took)))
 }
 
 /// Returns the parameters of a closed loop, after raising the file limit for its connections.
-async fn loop_plan(load: &Load, context: &Context) -> anyhow::Result<Plan> {
+async fn loop_plan(load: &LoadOptions, context: &Context) -> anyhow::Result<Plan> {
     raise_file_limit(usize::try_from(load.clients).context("--clients")?)?;
     let limit = load.requests.map_or(Limit::Time(load.duration), Limit::Requests);
-    let every = load.rate.map(|rate| Duration::from_secs(1) * load.clients / rate);
-    Ok(Plan { warmup: load.warmup, limit, every, ..plan(&load.common, context).await? })
+    let interval = load.rate.map(|rate| Duration::from_secs(1) * load.clients / rate);
+    Ok(Plan { warmup: load.warmup, limit, interval, ..plan(&load.common, context).await? })
 }
 
-impl Load {
-    fn run(&self, keys: u64, took: Duration) -> Run {
-        Run { clients: self.clients, value_size: self.common.value_size, keys, took }
+impl LoadOptions {
+    fn run_parameters(&self, keys: u64, took: Duration) -> RunParameters {
+        RunParameters { clients: self.clients, value_size: self.common.value_size, keys, took }
     }
 }
 
-pub(crate) async fn run_watch(watch: &Watch, context: &Context) -> anyhow::Result<Report> {
+pub(crate) async fn run_watch(watch: &WatchOptions, context: &Context) -> anyhow::Result<Report> {
     let watchers = usize::try_from(watch.watchers).context("--watchers")?;
     raise_file_limit(watchers)?;
     let data = data(&watch.common, 1)?;
     let plan = plan(&watch.common, context).await?;
     let measured = if watch.service {
         let fleet = BenchService::of(&data);
-        let subject = Subject::Service(fleet.clone());
-        with_fleet(&plan, &fleet, watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle)).await?
+        let subject = WatchTarget::Service(fleet.clone());
+        with_instances(&plan, &fleet, watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle)).await?
     } else {
-        let subject = Subject::Key(data.clone());
+        let subject = WatchTarget::Key(data.clone());
         let measured = watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle);
-        tidily(measured, &watch.common, &data, &plan, context).await?
+        with_cleanup(measured, &watch.common, &data, &plan, context).await?
     };
     let value_size = watch.common.value_size;
-    let run = Run { clients: watch.watchers, value_size, keys: 1, took: measured.took };
-    let mut report = measured.all.report("watch", None, &run);
+    let run = RunParameters { clients: watch.watchers, value_size, keys: 1, took: measured.took };
+    let mut report = measured.per_round.report("watch", None, &run);
     report.watchers = Some(Watchers {
         watchers: watch.watchers,
-        each_p50_us: measured.each.micros_at(0.5),
-        each_p99_us: measured.each.micros_at(0.99),
+        each_p50_us: measured.per_watcher.micros_at(0.5),
+        each_p99_us: measured.per_watcher.micros_at(0.99),
     });
     Ok(report)
 }
 
 /// Writes the keys, and returns the time that this took.
-pub(crate) async fn run_load(bulk: &Bulk, context: &Context) -> anyhow::Result<Duration> {
+pub(crate) async fn run_load(bulk: &BulkOptions, context: &Context) -> anyhow::Result<Duration> {
     let data = data(&bulk.common, bulk.keys)?;
     let clients = usize::try_from(bulk.clients).context("--clients")?;
     raise_file_limit(clients)?;
@@ -245,7 +245,7 @@ pub(crate) async fn run_load(bulk: &Bulk, context: &Context) -> anyhow::Result<D
 }
 
 /// Writes the keys that reads need, unless the last one exists.
-async fn fill(plan: &Plan, data: &Data, context: &Context) -> anyhow::Result<()> {
+async fn preload_keys(plan: &Plan, data: &Dataset, context: &Context) -> anyhow::Result<()> {
     let last = ApiRequest::get(Path::kv(&data.key(data.keys - 1)));
     if context.client.send(&last).await?.status.is_success() {
         return Ok(());
@@ -253,18 +253,18 @@ async fn fill(plan: &Plan, data: &Data, context: &Context) -> anyhow::Result<()>
     context.output.note(&format!("writing {} keys first", data.keys));
     let links = drive::connect(plan, LOAD_CLIENTS).await?;
     let bar = context.output.progress(None);
-    load::run(links, data, Via::Txn, &bar).await?;
+    load::run(links, data, BulkMethod::Txn, &bar).await?;
     bar.finish_and_clear();
     Ok(())
 }
 
-fn data(common: &Common, keys: u64) -> anyhow::Result<Data> {
+fn data(common: &CommonOptions, keys: u64) -> anyhow::Result<Dataset> {
     let value_bytes = usize::try_from(common.value_size).context("--value-size")?;
-    Ok(Data { prefix: common.prefix.clone(), keys, value_bytes })
+    Ok(Dataset { prefix: common.prefix.clone(), keys, value_bytes })
 }
 
 /// Returns the parameters that all benchmarks share, without warm-up and limit.
-async fn plan(common: &Common, context: &Context) -> anyhow::Result<Plan> {
+async fn plan(common: &CommonOptions, context: &Context) -> anyhow::Result<Plan> {
     let mut servers = context.client.servers().to_vec();
     if common.leader_only
         && let Some(leader) = leader(context).await?
@@ -278,7 +278,7 @@ async fn plan(common: &Common, context: &Context) -> anyhow::Result<Plan> {
         timeout: context.client.timeout(),
         warmup: Duration::ZERO,
         limit: Limit::Requests(0),
-        every: None,
+        interval: None,
     })
 }
 

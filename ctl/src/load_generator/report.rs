@@ -1,14 +1,14 @@
 //! The report of a benchmark: counts, latencies and errors.
 
 use super::data::{Failure, Mode};
-use crate::output::{self, Cell, Word};
+use crate::output::{self, ApiName, Cell};
 use anyhow::Context as _;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::{collections::BTreeMap, time::Duration};
 
 /// Slower operations are counted with this time.
-const MICROS_MAX: u64 = 600_000_000;
+const LATENCY_US_MAX: u64 = 600_000_000;
 
 /// Counts operations.
 pub(crate) struct Recorder {
@@ -18,13 +18,13 @@ pub(crate) struct Recorder {
 
 impl Recorder {
     pub(crate) fn new() -> anyhow::Result<Self> {
-        let micros = Histogram::new_with_bounds(1, MICROS_MAX, 3).context("make a histogram")?;
+        let micros = Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).context("make a histogram")?;
         Ok(Self { micros, errors: BTreeMap::new() })
     }
 
     pub(crate) fn record(&mut self, took: Duration, outcome: Result<(), Failure>) {
         match outcome {
-            Ok(()) => self.micros.saturating_record(u64::try_from(took.as_micros()).unwrap_or(MICROS_MAX)),
+            Ok(()) => self.micros.saturating_record(u64::try_from(took.as_micros()).unwrap_or(LATENCY_US_MAX)),
             Err(failure) => *self.errors.entry(failure).or_default() += 1,
         }
     }
@@ -34,7 +34,7 @@ impl Recorder {
         if self.micros.is_empty() { 0 } else { self.micros.value_at_quantile(quantile) }
     }
 
-    pub(crate) fn report(&self, op: &'static str, mode: Option<Mode>, run: &Run) -> Report {
+    pub(crate) fn report(&self, op: &'static str, mode: Option<Mode>, run: &RunParameters) -> Report {
         let ops = self.micros.len();
         Report {
             op,
@@ -66,7 +66,7 @@ fn per_second(ops: u64, took: Duration) -> u64 {
 }
 
 /// The parameters of a run that the report repeats.
-pub(crate) struct Run {
+pub(crate) struct RunParameters {
     pub(crate) clients: u32,
     pub(crate) value_size: u32,
     pub(crate) keys: u64,
@@ -114,9 +114,9 @@ pub(crate) struct Watchers {
 }
 
 impl Report {
-    pub(crate) fn in_words(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let errors: Vec<String> = self.errors.iter().map(|(kind, n)| format!("{kind} {n}")).collect();
-        let mode = self.mode.map_or_else(String::new, |mode| format!(", {} reads", Word(mode)));
+        let mode = self.mode.map_or_else(String::new, |mode| format!(", {} reads", ApiName(mode)));
         let mut pairs = vec![
             (
                 "Run",

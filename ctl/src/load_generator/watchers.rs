@@ -1,7 +1,7 @@
 //! Measures the time between one write and the response to the last of many blocking queries on the same key or service.
 
 use super::{
-    data::{Data, Failure, Random},
+    data::{Dataset, Failure, Random},
     discovery::BenchService,
     drive::{self, Plan},
     link::Link,
@@ -13,37 +13,37 @@ use std::time::{Duration, Instant};
 use tokio::{task::JoinSet, time};
 
 /// Timeout of the blocking queries: longer than any round.
-const WAIT: Duration = Duration::from_secs(60);
+const BLOCKING_WAIT: Duration = Duration::from_secs(60);
 
 /// The result of a run.
-pub(crate) struct Measured {
+pub(crate) struct Measurement {
     /// The time of each round until the last watcher received its response.
-    pub(crate) all: Recorder,
+    pub(crate) per_round: Recorder,
     /// The time until each watcher received its response.
-    pub(crate) each: Recorder,
+    pub(crate) per_watcher: Recorder,
     pub(crate) took: Duration,
 }
 
 /// Runs the rounds. `settle` is the time that the servers get to register the queries.
 pub(crate) async fn run(
     plan: &Plan,
-    subject: &Subject,
+    subject: &WatchTarget,
     watchers: usize,
     rounds: u32,
     settle: Duration,
-) -> anyhow::Result<Measured> {
+) -> anyhow::Result<Measurement> {
     let mut links = drive::connect(plan, watchers + 1).await?;
     let mut writer = links.pop().context("a link for the writer")?;
     let mut random = Random::new(1);
     let begin = Instant::now();
-    let mut measured = Measured { all: Recorder::new()?, each: Recorder::new()?, took: Duration::ZERO };
+    let mut measured = Measurement { per_round: Recorder::new()?, per_watcher: Recorder::new()?, took: Duration::ZERO };
     write(&mut writer, subject, &mut random).await?;
     for _ in 0..rounds {
         let index = index(&mut writer, subject).await?;
         let query = subject.query(index);
         for link in &mut links {
             if let Err(e) = link.send(&query).await {
-                measured.each.record(Duration::ZERO, Err(e));
+                measured.per_watcher.record(Duration::ZERO, Err(e));
             }
         }
         time::sleep(settle).await;
@@ -58,36 +58,36 @@ async fn round(
     links: Vec<Link>,
     index: u64,
     writer: &mut Link,
-    subject: &Subject,
+    subject: &WatchTarget,
     random: &mut Random,
-    measured: &mut Measured,
+    measured: &mut Measurement,
 ) -> anyhow::Result<Vec<Link>> {
     let mut waiting = JoinSet::new();
     for link in links {
-        waiting.spawn(answered(link, index));
+        waiting.spawn(wait_for_change(link, index));
     }
     let sent = Instant::now();
     write(writer, subject, random).await?;
     let mut links = Vec::with_capacity(waiting.len());
     let mut last = Ok(sent);
     while let Some(ended) = waiting.join_next().await {
-        let (link, answer) = ended.context("a watcher failed")?;
+        let (link, response) = ended.context("a watcher failed")?;
         measured
-            .each
-            .record(answer.map_or(Duration::ZERO, |at| at.saturating_duration_since(sent)), answer.map(|_| ()));
-        last = match (last, answer) {
+            .per_watcher
+            .record(response.map_or(Duration::ZERO, |at| at.saturating_duration_since(sent)), response.map(|_| ()));
+        last = match (last, response) {
             (Ok(last), Ok(at)) => Ok(at.max(last)),
             (Err(e), _) | (_, Err(e)) => Err(e),
         };
         links.push(link);
     }
-    measured.all.record(last.map_or(Duration::ZERO, |last| last - sent), last.map(|_| ()));
+    measured.per_round.record(last.map_or(Duration::ZERO, |last| last - sent), last.map(|_| ()));
     Ok(links)
 }
 
 /// Waits until the watcher receives an index beyond `index`, and returns that time.
-async fn answered(mut link: Link, index: u64) -> (Link, Result<Instant, Failure>) {
-    let result = match link.receive(WAIT + WAIT / 16).await {
+async fn wait_for_change(mut link: Link, index: u64) -> (Link, Result<Instant, Failure>) {
+    let result = match link.receive(BLOCKING_WAIT + BLOCKING_WAIT / 16).await {
         Err(e) => Err(e),
         Ok(reply) if reply.status != 200 => Err(Failure::Status(reply.status)),
         Ok(reply) if reply.index.is_some_and(|now| now > index) => Ok(Instant::now()),
@@ -99,14 +99,14 @@ async fn answered(mut link: Link, index: u64) -> (Link, Result<Instant, Failure>
 
 /// The target of the watchers' queries.
 #[derive(Debug)]
-pub(crate) enum Subject {
+pub(crate) enum WatchTarget {
     /// The first key of the benchmark's data.
-    Key(Data),
+    Key(Dataset),
     /// The health of a benchmark service.
     Service(BenchService),
 }
 
-impl Subject {
+impl WatchTarget {
     fn path(&self) -> String {
         match self {
             Self::Key(data) => format!("/v1/kv/{}", data.key(0)),
@@ -115,7 +115,7 @@ impl Subject {
     }
 
     fn query(&self, index: u64) -> Vec<u8> {
-        let (path, wait) = (self.path(), WAIT.as_secs());
+        let (path, wait) = (self.path(), BLOCKING_WAIT.as_secs());
         format!("GET {path}?index={index}&wait={wait}s HTTP/1.1\r\nHost: konsul\r\n\r\n").into_bytes()
     }
 
@@ -123,12 +123,12 @@ impl Subject {
     fn change(&self, random: &mut Random) -> Vec<u8> {
         match self {
             Self::Key(data) => put(&self.path(), &data.value(random)),
-            Self::Service(fleet) => fleet.change(random),
+            Self::Service(fleet) => fleet.change_request(random),
         }
     }
 }
 
-async fn write(link: &mut Link, subject: &Subject, random: &mut Random) -> anyhow::Result<()> {
+async fn write(link: &mut Link, subject: &WatchTarget, random: &mut Random) -> anyhow::Result<()> {
     let reply = link.exchange(&subject.change(random)).await.context("change what is watched")?;
     if reply.status != 200 {
         bail!("change what is watched: status {}: {}", reply.status, String::from_utf8_lossy(reply.body).trim());
@@ -137,7 +137,7 @@ async fn write(link: &mut Link, subject: &Subject, random: &mut Random) -> anyho
 }
 
 /// Returns the index on which the next round waits.
-async fn index(link: &mut Link, subject: &Subject) -> anyhow::Result<u64> {
+async fn index(link: &mut Link, subject: &WatchTarget) -> anyhow::Result<u64> {
     let request = format!("GET {}?consistent HTTP/1.1\r\nHost: konsul\r\n\r\n", subject.path());
     let reply = link.exchange(request.as_bytes()).await.context("read what is watched")?;
     reply

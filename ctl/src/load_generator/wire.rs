@@ -16,13 +16,13 @@ const HEADERS_MAX: usize = 48;
 const BUFFER_BYTES: usize = 8 * 1024;
 
 /// An open connection.
-pub(crate) struct Wire {
+pub(crate) struct HttpConnection {
     stream: Stream,
     /// Bytes read from the server, of which the first `filled` are valid.
     input: Vec<u8>,
     filled: usize,
     /// The joined chunks of a chunked body.
-    joined: Vec<u8>,
+    chunked_body: Vec<u8>,
     timeout: Duration,
     /// Whether another request may be sent. It is false between a request and the end of its reply, whose bytes would otherwise be read as
     /// the next reply.
@@ -43,7 +43,7 @@ struct Head {
     index: Option<u64>,
     bytes: usize,
     body: Length,
-    is_last: bool,
+    closes_connection: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -66,12 +66,12 @@ fn with_token(request: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned([line, b"X-Consul-Token: ", token.as_bytes(), b"\r\n", rest].concat())
 }
 
-impl Wire {
+impl HttpConnection {
     pub(crate) async fn connect(server: &Server, timeout: Duration) -> Result<Self, Failure> {
         let connected = time::timeout(timeout, server.connect()).await.map_err(|_| Failure::Timeout)?;
         let stream = connected.map_err(|_| Failure::Connect)?;
         let input = vec![0; BUFFER_BYTES];
-        Ok(Self { stream, input, filled: 0, joined: Vec::new(), timeout, is_reusable: true })
+        Ok(Self { stream, input, filled: 0, chunked_body: Vec::new(), timeout, is_reusable: true })
     }
 
     /// Sends a request. Its reply must be received before the next request is sent.
@@ -88,17 +88,17 @@ impl Wire {
 
     /// Receives the reply to the last request. `extra` is added to the timeout.
     pub(crate) async fn receive(&mut self, extra: Duration) -> Result<Reply<'_>, Failure> {
-        let patience = self.timeout + extra;
-        let head = time::timeout(patience, self.whole()).await.map_err(|_| Failure::Timeout)??;
-        self.is_reusable = !head.is_last;
+        let timeout = self.timeout + extra;
+        let head = time::timeout(timeout, self.read_reply()).await.map_err(|_| Failure::Timeout)??;
+        self.is_reusable = !head.closes_connection;
         let body = match head.body {
             Length::Bytes(bytes) => &self.input[head.bytes..head.bytes + bytes],
-            Length::Chunked => &self.joined,
+            Length::Chunked => &self.chunked_body,
         };
         Ok(Reply { status: head.status, index: head.index, body })
     }
 
-    async fn whole(&mut self) -> Result<Head, Failure> {
+    async fn read_reply(&mut self) -> Result<Head, Failure> {
         let head = loop {
             if let Some(head) = self.head()? {
                 break head;
@@ -143,7 +143,7 @@ impl Wire {
             Err(_) => return Err(Failure::Protocol),
         };
         let status = response.code.ok_or(Failure::Protocol)?;
-        let mut head = Head { status, index: None, bytes, body: Length::Bytes(0), is_last: false };
+        let mut head = Head { status, index: None, bytes, body: Length::Bytes(0), closes_connection: false };
         let mut has_length = status == 204 || status == 304;
         for header in response.headers.iter() {
             if header.name.eq_ignore_ascii_case("content-length") {
@@ -155,14 +155,14 @@ impl Wire {
             } else if header.name.eq_ignore_ascii_case("x-consul-index") {
                 head.index = number(header.value);
             } else if header.name.eq_ignore_ascii_case("connection") {
-                head.is_last = header.value.eq_ignore_ascii_case(b"close");
+                head.closes_connection = header.value.eq_ignore_ascii_case(b"close");
             }
         }
         if has_length { Ok(Some(head)) } else { Err(Failure::Protocol) }
     }
 
     async fn join_chunks(&mut self, from: usize) -> Result<(), Failure> {
-        self.joined.clear();
+        self.chunked_body.clear();
         let mut at = from;
         loop {
             let (line, size) = match httparse::parse_chunk_size(&self.input[at..self.filled]) {
@@ -180,7 +180,7 @@ impl Wire {
             while self.filled < end + 2 {
                 self.fill().await?;
             }
-            self.joined.extend_from_slice(&self.input[start..end]);
+            self.chunked_body.extend_from_slice(&self.input[start..end]);
             at = end + 2;
             if size == 0 {
                 return Ok(());
@@ -195,7 +195,7 @@ fn number<T: std::str::FromStr>(value: &[u8]) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Failure, Wire};
+    use super::{Failure, HttpConnection};
     use crate::server::Server;
     use std::time::Duration;
     use tokio::{
@@ -219,7 +219,7 @@ mod tests {
             }
         });
         let server = Server::Tcp { host: "127.0.0.1".to_owned(), port, tls: false };
-        let mut wire = Wire::connect(&server, Duration::from_secs(10)).await.expect("connect");
+        let mut wire = HttpConnection::connect(&server, Duration::from_secs(10)).await.expect("connect");
         wire.send(b"ask").await.expect("send");
         let reply = wire.receive(Duration::ZERO).await.map(|r| (r.status, r.index, r.body.to_vec()));
         peer.await.expect("peer");
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replies_are_read_however_they_are_framed_and_cut() {
+    async fn replies_are_parsed_with_any_framing_and_read_size() {
         let plain = b"HTTP/1.1 200 OK\r\nX-Consul-Index: 7\r\nContent-Length: 4\r\n\r\ntrue";
         let chunked = b"HTTP/1.1 200 OK\r\nX-Consul-Index: 7\r\nTransfer-Encoding: chunked\r\n\r\n3\r\ntru\r\n1\r\ne\r\n0\r\n\r\n";
         for step in [1, 7, 1000] {
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replies_that_are_cut_off_or_nonsense_are_failures() {
+    async fn truncated_or_malformed_replies_are_failures() {
         let cut = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntr";
         assert_eq!(reply_to(cut, 100).await, Err(Failure::Closed));
         assert_eq!(reply_to(b"SSH-2.0-x\r\n\r\n", 100).await, Err(Failure::Protocol));

@@ -3,8 +3,8 @@
 //! It uses only Consul's API, so that any server of this API can be measured.
 
 use super::{
-    data::{Data, Failure, Mode, Random},
-    discovery::{BenchService, expect, session},
+    data::{Dataset, Failure, Mode, Random},
+    discovery::{BenchService, send_ok, session},
     link::Link,
 };
 use std::{
@@ -37,30 +37,30 @@ pub(crate) enum Op {
 }
 
 /// The state of one client.
-pub(crate) struct Work {
+pub(crate) struct Worker {
     op: Op,
-    data: Data,
+    data: Dataset,
     random: Random,
     value: Vec<u8>,
-    out: Vec<u8>,
+    request_buffer: Vec<u8>,
     /// The next key, shared by all clients of a run that writes each key once.
-    next: Arc<AtomicU64>,
+    next_key: Arc<AtomicU64>,
     /// The key of the last operation.
     key: u64,
     service: BenchService,
 }
 
-impl Work {
-    pub(crate) fn new(op: Op, data: Data, seed: u64) -> Self {
+impl Worker {
+    pub(crate) fn new(op: Op, data: Dataset, seed: u64) -> Self {
         let mut random = Random::new(seed);
         let value = data.value(&mut random);
         let service = BenchService::of(&data);
-        Self { op, data, random, value, out: Vec::new(), next: Arc::default(), key: 0, service }
+        Self { op, data, random, value, request_buffer: Vec::new(), next_key: Arc::default(), key: 0, service }
     }
 
     /// Shares the key counter with other clients.
-    pub(crate) fn counting(self, next: Arc<AtomicU64>) -> Self {
-        Self { next, ..self }
+    pub(crate) fn with_key_counter(self, next_key: Arc<AtomicU64>) -> Self {
+        Self { next_key, ..self }
     }
 
     /// Returns the key of the last operation.
@@ -71,7 +71,7 @@ impl Work {
     /// Performs one operation.
     pub(crate) async fn step(&mut self, link: &mut Link) -> Result<(), Failure> {
         let key = match self.op {
-            Op::PutOnce => self.next.fetch_add(1, Ordering::Relaxed),
+            Op::PutOnce => self.next_key.fetch_add(1, Ordering::Relaxed),
             Op::Put | Op::Get(_) | Op::Mixed { .. } | Op::Cas => self.random.next() % self.data.keys,
             Op::Health(_) | Op::Status | Op::Session => 0,
         };
@@ -95,16 +95,19 @@ impl Work {
                 self.put(link, key, Some(index)).await
             }
             Op::Health(mode) => {
-                self.out.clear();
+                self.request_buffer.clear();
                 let (name, query) = (&self.service.name, mode.query());
                 // Writing to a Vec cannot fail.
-                let _ = write!(self.out, "GET /v1/health/service/{name}{query} HTTP/1.1\r\nHost: konsul\r\n\r\n");
-                expect(link, &self.out).await.map(drop)
+                let _ = write!(
+                    self.request_buffer,
+                    "GET /v1/health/service/{name}{query} HTTP/1.1\r\nHost: konsul\r\n\r\n"
+                );
+                send_ok(link, &self.request_buffer).await.map(drop)
             }
             Op::Status => {
                 let n = self.random.next() % self.service.instances;
                 let status = if self.random.next().is_multiple_of(2) { "passing" } else { "warning" };
-                expect(link, &self.service.report(n, status)).await.map(drop)
+                send_ok(link, &self.service.status_request(n, status)).await.map(drop)
             }
             Op::Session => session(link).await,
         }
@@ -115,16 +118,16 @@ impl Work {
         let fresh = self.random.next().to_le_bytes();
         let n = fresh.len().min(self.value.len());
         self.value[..n].copy_from_slice(&fresh[..n]);
-        self.out.clear();
-        let Data { prefix, .. } = &self.data;
+        self.request_buffer.clear();
+        let Dataset { prefix, .. } = &self.data;
         // Writing to a Vec cannot fail.
         let _ = match cas {
-            None => write!(self.out, "PUT /v1/kv/{prefix}{key:08} HTTP/1.1\r\n"),
-            Some(index) => write!(self.out, "PUT /v1/kv/{prefix}{key:08}?cas={index} HTTP/1.1\r\n"),
+            None => write!(self.request_buffer, "PUT /v1/kv/{prefix}{key:08} HTTP/1.1\r\n"),
+            Some(index) => write!(self.request_buffer, "PUT /v1/kv/{prefix}{key:08}?cas={index} HTTP/1.1\r\n"),
         };
-        let _ = write!(self.out, "Host: konsul\r\nContent-Length: {}\r\n\r\n", self.value.len());
-        self.out.extend_from_slice(&self.value);
-        let reply = link.exchange(&self.out).await?;
+        let _ = write!(self.request_buffer, "Host: konsul\r\nContent-Length: {}\r\n\r\n", self.value.len());
+        self.request_buffer.extend_from_slice(&self.value);
+        let reply = link.exchange(&self.request_buffer).await?;
         match (reply.status, reply.body.starts_with(b"true")) {
             (200, true) => Ok(()),
             (200, false) if cas.is_some() => Err(Failure::Conflict),
@@ -135,12 +138,12 @@ impl Work {
 
     /// Reads a key and returns its modify index.
     async fn get(&mut self, link: &mut Link, key: u64, mode: Mode) -> Result<u64, Failure> {
-        self.out.clear();
-        let Data { prefix, .. } = &self.data;
+        self.request_buffer.clear();
+        let Dataset { prefix, .. } = &self.data;
         let query = mode.query();
         // Writing to a Vec cannot fail.
-        let _ = write!(self.out, "GET /v1/kv/{prefix}{key:08}{query} HTTP/1.1\r\nHost: konsul\r\n\r\n");
-        let reply = link.exchange(&self.out).await?;
+        let _ = write!(self.request_buffer, "GET /v1/kv/{prefix}{key:08}{query} HTTP/1.1\r\nHost: konsul\r\n\r\n");
+        let reply = link.exchange(&self.request_buffer).await?;
         match reply.status {
             // For a query of a single key, the index in the header is that of the key.
             200 => Ok(reply.index.unwrap_or(0)),

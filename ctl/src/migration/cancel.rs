@@ -21,7 +21,7 @@ pub(crate) async fn check(konsul: &Client) -> anyhow::Result<()> {
 /// Frees the name of this host in the cluster, if that has other hosts.
 pub(crate) async fn leave(konsul: &Client) -> anyhow::Result<()> {
     ensure!(record::state_if_reachable(konsul).await.is_some(), "the cluster of Konsul does not respond");
-    if record::joined(konsul).await.is_ok_and(|hosts| hosts.len() == 1) {
+    if record::joined_hosts(konsul).await.is_ok_and(|hosts| hosts.len() == 1) {
         return Ok(());
     }
     system::run("konsulctl", &["--server", &format!("unix://{ADMIN_SOCKET}"), "cluster", "leave", "--force"])

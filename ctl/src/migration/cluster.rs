@@ -1,7 +1,7 @@
 //! The effects of the protocol on the real clusters.
 
 use super::{
-    consul::raft::Raft,
+    consul::raft::RaftStatus,
     copy::{Scope, ToConsul, ToKonsul, dns_tokens},
     host::{Installation, removal},
     record::{self, Progress, Record, Report, Reports, State},
@@ -33,8 +33,8 @@ impl ClusterEffects for LiveCluster<'_> {
         self.konsul.output.warn(text);
     }
 
-    async fn record(&self, seen: u64, wait: Duration) -> anyhow::Result<Record> {
-        Record::after(seen, wait, &self.konsul.client).await
+    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<Record> {
+        Record::read_blocking(seen, wait, &self.konsul.client).await
     }
 
     async fn write_record(&self, record: &Record) -> anyhow::Result<bool> {
@@ -45,31 +45,31 @@ impl ClusterEffects for LiveCluster<'_> {
         record::reports(&self.konsul.client).await
     }
 
-    async fn prepared(&self) -> anyhow::Result<Reports> {
-        record::prepared(&self.konsul.client).await
+    async fn prepared_hosts(&self) -> anyhow::Result<Reports> {
+        record::prepared_hosts(&self.konsul.client).await
     }
 
     async fn write_report(&self, report: &Report) -> anyhow::Result<()> {
         report.write(&self.konsul.client).await?;
         match &report.progress {
-            Progress::Failed(why) => self.warn(&format!("{}: {why}", report.step.in_words())),
-            Progress::Done => self.konsul.output.note(&format!("done on this host: {}", report.step.in_words())),
+            Progress::Failed(why) => self.warn(&format!("{}: {why}", report.step.describe())),
+            Progress::Done => self.konsul.output.note(&format!("done on this host: {}", report.step.describe())),
             Progress::Working => {}
         }
         Ok(())
     }
 
-    async fn raft(&self, target: Target, state: &State) -> anyhow::Result<Raft> {
-        Raft::of(&self.host.consul(target, state.token(&self.konsul.client).await?)).await
+    async fn raft_status(&self, target: Target, state: &State) -> anyhow::Result<RaftStatus> {
+        RaftStatus::read(&self.host.consul(target, state.token(&self.konsul.client).await?)).await
     }
 
     /// Konsul keeps the keys of an attempt. So a token that is deleted in Consul afterwards must not go on reading them through an agent's key.
     async fn follow_access_control(&self, state: &State) -> anyhow::Result<()> {
         let mut mirror = Mirror::default();
         loop {
-            let consul = self.host.consul(Target::Owner, state.token(&self.konsul.client).await?);
+            let consul = self.host.consul(Target::PortOwner, state.token(&self.konsul.client).await?);
             // These tokens count only after an attempt has shown the operator where they differ.
-            let reports = self.prepared().await?.into_iter().filter(|_| state.attempt > 0);
+            let reports = self.prepared_hosts().await?.into_iter().filter(|_| state.attempt > 0);
             let dns_tokens = dns_tokens(&reports.collect(), &consul).await?;
             mirror.copy_to_konsul(&consul, self.konsul, &dns_tokens).await?;
             sleep(ACCESS_CONTROL_INTERVAL).await;

@@ -1,6 +1,6 @@
 //! Requests the end of the move, and collects the responses of the hosts.
 
-use super::record::{self, Dependencies, Ending, PROTOCOL_VERSION, Progress, Record, Report, State};
+use super::record::{self, Dependencies, FinishPhase, PROTOCOL_VERSION, Progress, Record, Report, State};
 use crate::{client::Client, context::Context, exit::unmet};
 use konsul_api::catalog::NodeOverview;
 use serde::Serialize;
@@ -25,9 +25,9 @@ impl Responses {
     pub(crate) async fn read(state: &State, konsul: &Client) -> anyhow::Result<Self> {
         let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
         let mut all = Self::default();
-        for (name, report) in record::prepared(konsul).await? {
+        for (name, report) in record::prepared_hosts(konsul).await? {
             // After the restore of a backup, a host may be ahead of the state.
-            let is_current = |(to, _): &(Ending, _)| Some(*to) == state.ending || *to == Ending::Decided;
+            let is_current = |(to, _): &(FinishPhase, _)| Some(*to) == state.ending || *to == FinishPhase::Decided;
             if let Some((_, dependencies)) = report.ending.clone().filter(is_current) {
                 all.hosts.insert(name, dependencies);
                 continue;
@@ -47,8 +47,8 @@ impl Responses {
         Ok(all)
     }
 
-    pub(crate) async fn within(timeout: Duration, state: &State, context: &Context) -> anyhow::Result<Self> {
-        let _busy = context.output.busy("waiting for the hosts".to_owned());
+    pub(crate) async fn wait_for_all(timeout: Duration, state: &State, context: &Context) -> anyhow::Result<Self> {
+        let _busy = context.output.spinner("waiting for the hosts".to_owned());
         let end = Instant::now() + timeout;
         loop {
             // Konsul may be restarting on this host.
@@ -69,7 +69,7 @@ pub(crate) async fn require_server(konsul: &Client) -> anyhow::Result<()> {
 }
 
 /// Writes the request, unless another command has changed the state since this one has seen it.
-pub(crate) async fn request(record: &mut Record, ending: Ending, konsul: &Client) -> anyhow::Result<()> {
+pub(crate) async fn request(record: &mut Record, ending: FinishPhase, konsul: &Client) -> anyhow::Result<()> {
     let current = Record::read(konsul).await?;
     let is_unchanged = current.state == record.state;
     *record = Record { state: State { ending: Some(ending), ..current.state }, ..current };

@@ -123,7 +123,7 @@ impl FromIterator<(LossKind, String)> for Losses {
 }
 
 impl Losses {
-    pub(crate) fn of(kind: LossKind, texts: impl IntoIterator<Item = String>) -> Self {
+    pub(crate) fn with_kind(kind: LossKind, texts: impl IntoIterator<Item = String>) -> Self {
         texts.into_iter().map(|text| (kind, text)).collect()
     }
 
@@ -189,7 +189,7 @@ impl Losses {
     }
 
     /// Returns the option that accepts these kinds, and no others.
-    pub(crate) fn accepting_option(&self) -> String {
+    pub(crate) fn accept_flag(&self) -> String {
         format!("--accept-losses={}", self.kinds().map(|kind| kind.to_string()).collect::<Vec<_>>().join(","))
     }
 }
@@ -209,15 +209,16 @@ mod tests {
 
     #[test]
     fn equal_losses_of_hosts_share_a_line() {
-        let mut all = Losses::of(LossKind::Keys, ["key a".to_owned()]);
-        (1..=7).for_each(|n| all.merge_host(&format!("n{n}"), &Losses::of(LossKind::Mesh, ["connect".to_owned()])));
+        let mut all = Losses::with_kind(LossKind::Keys, ["key a".to_owned()]);
+        (1..=7)
+            .for_each(|n| all.merge_host(&format!("n{n}"), &Losses::with_kind(LossKind::Mesh, ["connect".to_owned()])));
         assert_eq!(all.to_string(), "  mesh:\n    on n1, n2, n3, n4, n5 and 2 more, connect\n  keys:\n    key a");
-        assert_eq!(all.accepting_option(), "--accept-losses=mesh,keys");
+        assert_eq!(all.accept_flag(), "--accept-losses=mesh,keys");
     }
 
     #[test]
     fn many_losses_of_one_kind_hide_no_other_kind() {
-        let mut all = Losses::of(LossKind::Mesh, (0..1000).map(|n| format!("{n}{}", "ä".repeat(1000))));
+        let mut all = Losses::with_kind(LossKind::Mesh, (0..1000).map(|n| format!("{n}{}", "ä".repeat(1000))));
         all.add(LossKind::Acl, ["token".to_owned()]);
         assert_eq!(all.shortened().lines()[100..], ["… and 900 more", "token"]);
         assert!(json!(all.shortened()).to_string().len() < 64 << 10);

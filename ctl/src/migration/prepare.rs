@@ -1,10 +1,10 @@
 //! The checks and effects of `prepare` on the real host, and the token for the other hosts.
 
 use super::{
-    consul::raft::{self, Raft},
+    consul::raft::{self, RaftStatus},
     copy,
     host::{
-        self, CONFIG, Installation, PEER, Setup, removal,
+        self, CONFIG, Installation, PEER_PORT, Setup, removal,
         system::{self, Readers, save, systemctl},
     },
     record::{self, Record},
@@ -35,23 +35,23 @@ use tokio::{
 };
 
 /// Konsul's indexes begin this far beyond Consul's, which go on rising until the switch.
-const INDEX_LEAD: u64 = 100_000_000;
-pub(crate) const START: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(200);
+const INDEX_MARGIN: u64 = 100_000_000;
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const AGENT_IDENTITY: &str = "/var/lib/konsul/agent.json";
 /// Separates the join token for servers from that for agents.
-pub(crate) const SEPARATOR: char = '+';
+pub(crate) const TOKEN_SEPARATOR: char = '+';
 
 pub(crate) async fn wait_for_takeover(konsul: &Client) -> anyhow::Result<()> {
-    let end = Instant::now() + START;
+    let end = Instant::now() + START_TIMEOUT;
     while !host::has_substitute(&Installation::load()?) {
         anyhow::ensure!(
             Instant::now() < end,
             "Konsul has not replaced Consul yet; see `journalctl --unit konsul-migrate`"
         );
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
-    Record::within(START, konsul).await.map(drop)
+    Record::read_with_retry(START_TIMEOUT, konsul).await.map(drop)
 }
 
 /// Fails unless the token belongs to the cluster that this host has already joined.
@@ -61,7 +61,8 @@ pub(crate) async fn check_same_cluster(token: &Token, konsul: &Client) -> anyhow
             file::read_regular(Path::new(AGENT_IDENTITY)).with_context(|| format!("read {AGENT_IDENTITY}"))?;
         serde_json::from_slice::<Value>(&identity)?["pin"] == serde_json::json!(pin)
     } else {
-        let known: Vec<JoinTokenInfo> = konsul.json_within(&ApiRequest::get("/v1/cluster/join-token"), START).await?;
+        let known: Vec<JoinTokenInfo> =
+            konsul.json_with_retry(&ApiRequest::get("/v1/cluster/join-token"), START_TIMEOUT).await?;
         known.iter().any(|known| known.id == token.id().as_str())
     };
     is_same.then_some(()).ok_or_else(|| {
@@ -74,10 +75,12 @@ pub(crate) async fn check_same_cluster(token: &Token, konsul: &Client) -> anyhow
 
 /// Forms or joins the cluster. A node that has just started responds a moment before it accepts that.
 async fn enter_cluster(request: &ApiRequest, konsul: &Client) -> anyhow::Result<()> {
-    let end = Instant::now() + START;
+    let end = Instant::now() + START_TIMEOUT;
     loop {
         match konsul.json::<Value>(request).await {
-            Err(error) if error.to_string().contains("busy: starting") && Instant::now() < end => sleep(LOOK).await,
+            Err(error) if error.to_string().contains("busy: starting") && Instant::now() < end => {
+                sleep(POLL_INTERVAL).await
+            }
             entered => return Ok(entered.map(drop)?),
         }
     }
@@ -86,7 +89,7 @@ async fn enter_cluster(request: &ApiRequest, konsul: &Client) -> anyhow::Result<
 /// Returns the part of the token that is for this kind of host.
 pub(crate) fn join_token(given: &str, host: &Installation) -> anyhow::Result<String> {
     let wrong = || usage("this is not the token that `konsulctl migrate prepare` printed on the first server");
-    let (for_servers, for_agents) = given.trim().split_once(SEPARATOR).ok_or_else(wrong)?;
+    let (for_servers, for_agents) = given.trim().split_once(TOKEN_SEPARATOR).ok_or_else(wrong)?;
     Ok(Token::parse(if host.is_server { for_servers } else { for_agents }).map_err(|_| wrong())?.render())
 }
 
@@ -96,10 +99,10 @@ pub(crate) async fn is_member(konsul: &Client) -> anyhow::Result<bool> {
     if is_ours {
         systemctl(&["start", "--no-block", "konsul.service"]).await?;
     }
-    let patience = if is_ours { START } else { Duration::ZERO };
+    let timeout = if is_ours { START_TIMEOUT } else { Duration::ZERO };
     let status = ApiRequest::get("/v1/cluster/status");
     let is_used = Path::new(AGENT_IDENTITY).exists()
-        || match konsul.json_within::<ClusterStatus>(&status, patience).await {
+        || match konsul.json_with_retry::<ClusterStatus>(&status, timeout).await {
             Ok(status) => !status.cluster_id.is_empty(),
             Err(error) if is_ours => return Err(error.into()),
             Err(_stopped) => {
@@ -117,7 +120,7 @@ pub(crate) async fn is_member(konsul: &Client) -> anyhow::Result<bool> {
 }
 
 /// Checks that this host may form the cluster, or renew its management token.
-pub(crate) async fn check_first(host: &Installation, consul: &Client, forms: bool) -> anyhow::Result<()> {
+pub(crate) async fn check_first_server(host: &Installation, consul: &Client, forms: bool) -> anyhow::Result<()> {
     if !host.is_server {
         return Err(unmet(
             "this host is a client of Consul; prepare a server first, and give this command the token that it prints",
@@ -125,7 +128,7 @@ pub(crate) async fn check_first(host: &Installation, consul: &Client, forms: boo
     }
     let peers: Vec<SocketAddr> = if forms { consul.get("/v1/status/peers").await? } else { Vec::new() };
     for peer in peers.iter().map(SocketAddr::ip).filter(|ip| std::net::UdpSocket::bind((*ip, 0)).is_err()) {
-        if timeout(Duration::from_secs(1), TcpStream::connect((peer, PEER))).await.is_ok_and(|it| it.is_ok()) {
+        if timeout(Duration::from_secs(1), TcpStream::connect((peer, PEER_PORT))).await.is_ok_and(|it| it.is_ok()) {
             return Err(unmet(format!(
                 "the server {peer} is already prepared, and this would form a second cluster; nothing was changed. Use \
                  `sudo konsulctl migrate prepare -` with the token that the command prints there"
@@ -143,7 +146,7 @@ pub(crate) struct LiveSetup<'s> {
     pub(crate) setup: &'s Setup,
     pub(crate) context: &'s Context,
     /// The join token; `None`: this host forms the cluster.
-    pub(crate) join: Option<String>,
+    pub(crate) join_token: Option<String>,
     pub(crate) is_member: bool,
     /// A client with the management token, if this run begins the move or renews that token.
     pub(crate) consul: Option<Client>,
@@ -155,7 +158,7 @@ impl SetupEffects for LiveSetup<'_> {
             && self.setup.files.iter().all(|file| file.path.exists())
     }
 
-    async fn take(&mut self, step: SetupStep) -> anyhow::Result<()> {
+    async fn run_step(&mut self, step: SetupStep) -> anyhow::Result<()> {
         let konsul = &self.context.client;
         let host = &self.setup.installation;
         let (config, others): (Vec<_>, Vec<_>) = self.setup.files.iter().partition(|it| it.path == Path::new(CONFIG));
@@ -163,7 +166,7 @@ impl SetupEffects for LiveSetup<'_> {
         match step {
             SetupStep::WriteFiles => {
                 others.iter().try_for_each(|file| save(&file.path, &file.content, file.readers))?;
-                let draft = system::own("konsul.toml");
+                let draft = system::state_path("konsul.toml");
                 save(&draft, &config.content, Readers::Root)?;
                 let checked =
                     system::run("konsuld", &["--check-config", "--config", &draft.display().to_string()]).await;
@@ -172,29 +175,29 @@ impl SetupEffects for LiveSetup<'_> {
             }
             SetupStep::WriteConfiguration => {
                 if let Some(before) = fs::read(CONFIG).ok().filter(|before| *before != config.content) {
-                    removal::keep_configuration(&before)?;
+                    removal::back_up_config(&before)?;
                 }
                 save(&config.path, &config.content, config.readers)
             }
             SetupStep::RecordInstallation => {
-                let started = konsul.json_within::<Value>(&ApiRequest::get("/health/live"), START).await;
+                let started = konsul.json_with_retry::<Value>(&ApiRequest::get("/health/live"), START_TIMEOUT).await;
                 started.context("Konsul does not start; see `journalctl --unit konsul`")?;
                 save(&Installation::path(), serde_json::to_vec_pretty(host)?, Readers::Root)
             }
             SetupStep::EnterCluster if self.is_member => Ok(()),
             SetupStep::EnterCluster => {
-                let request = match self.join.clone() {
+                let request = match self.join_token.clone() {
                     Some(token) => {
                         ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest { token, via: Vec::new() })?
                     }
                     None => ApiRequest::post("/v1/cluster/init"),
                 };
-                enter_cluster(&request.patient(START), konsul).await
+                enter_cluster(&request.extend_timeout(START_TIMEOUT), konsul).await
             }
             SetupStep::Begin => {
-                Record::within(START, konsul).await?;
+                Record::read_with_retry(START_TIMEOUT, konsul).await?;
                 if let Some(consul) = &self.consul {
-                    Box::pin(begin(host, consul, self.context)).await?;
+                    Box::pin(begin_migration(host, consul, self.context)).await?;
                 }
                 Record::read(konsul).await.map(drop)
             }
@@ -203,9 +206,9 @@ impl SetupEffects for LiveSetup<'_> {
 }
 
 /// Gives the cluster Consul's access control, which this host keeps current, and the state of the move.
-async fn begin(host: &Installation, consul: &Client, context: &Context) -> anyhow::Result<()> {
+async fn begin_migration(host: &Installation, consul: &Client, context: &Context) -> anyhow::Result<()> {
     let konsul = &context.client;
-    let mut record = Record::after(0, Duration::ZERO, konsul).await?;
+    let mut record = Record::read_blocking(0, Duration::ZERO, konsul).await?;
     record.state.accessor = match consul.get::<Value>("/v1/acl/token/self").await {
         Ok(token) => Some(text(&token, "AccessorID").to_owned()),
         Err(error) if error.status() == Some(401) => None,
@@ -216,21 +219,21 @@ async fn begin(host: &Installation, consul: &Client, context: &Context) -> anyho
     }
     record.state.coordinator.clone_from(&host.name);
     if record.index == 0 {
-        copy::reserve_indexes(Raft::of(consul).await?.last_index + INDEX_LEAD, konsul).await?;
+        copy::reserve_indexes(RaftStatus::read(consul).await?.last_index + INDEX_MARGIN, konsul).await?;
     }
     anyhow::ensure!(record.write(konsul).await?, "another command has changed the move meanwhile; repeat this one");
     Ok(())
 }
 
 /// Creates the token for the other hosts, if there are any. Its part for servers ends when all of them have joined.
-pub(crate) async fn invitation(host: &Installation, konsul: &Client) -> anyhow::Result<Option<String>> {
-    let end = Instant::now() + START;
-    while !record::prepared(konsul).await?.contains_key(&host.name) {
+pub(crate) async fn create_join_tokens(host: &Installation, konsul: &Client) -> anyhow::Result<Option<String>> {
+    let end = Instant::now() + START_TIMEOUT;
+    while !record::prepared_hosts(konsul).await?.contains_key(&host.name) {
         anyhow::ensure!(Instant::now() < end, "this host is not in Konsul's catalog; see `journalctl --unit konsul`");
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
-    let consul = host.consul(Target::Owner, Record::read(konsul).await?.state.token(konsul).await?);
-    let joined = record::joined(konsul).await?;
+    let consul = host.consul(Target::PortOwner, Record::read(konsul).await?.state.token(konsul).await?);
+    let joined = record::joined_hosts(konsul).await?;
     if crate::import::discovery::mirror::members(&consul).await?.is_subset(&joined) {
         return Ok(None);
     }
@@ -238,12 +241,12 @@ pub(crate) async fn invitation(host: &Installation, konsul: &Client) -> anyhow::
     let create = async |role, uses| create_token(role, uses, konsul).await;
     let for_servers =
         if servers > 0 { create(JoinRole::Voter, Some(u32::try_from(servers)?)).await? } else { String::new() };
-    Ok(Some(format!("{for_servers}{SEPARATOR}{}", create(JoinRole::Agent, None).await?)))
+    Ok(Some(format!("{for_servers}{TOKEN_SEPARATOR}{}", create(JoinRole::Agent, None).await?)))
 }
 
 pub(crate) async fn create_token(role: JoinRole, uses: Option<u32>, konsul: &Client) -> anyhow::Result<String> {
     let request = JoinTokenRequest { ttl: Some("24h".to_owned()), uses, role: Some(role), autoscale: None };
-    let answer: JoinTokenResponse = konsul.json(&ApiRequest::post("/v1/cluster/join-token").json(&request)?).await?;
-    removal::record_join_token(&answer.id)?;
-    Ok(answer.token)
+    let response: JoinTokenResponse = konsul.json(&ApiRequest::post("/v1/cluster/join-token").json(&request)?).await?;
+    removal::record_join_token(&response.id)?;
+    Ok(response.token)
 }

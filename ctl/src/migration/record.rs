@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-const STATE: &str = "/v1/internal/migration/state";
+const STATE_PATH: &str = "/v1/internal/migration/state";
 /// Marks the management token that `back --token-file` creates.
 pub(super) const TOKEN_DESCRIPTION: &str = "For `konsulctl migrate`";
 /// Commands that also work without the cluster wait this long for it.
@@ -44,7 +44,7 @@ pub(crate) enum Step {
 
 impl Step {
     /// Returns the step to which a failed attempt returns.
-    pub(crate) fn origin(self) -> Self {
+    pub(crate) fn rollback_step(self) -> Self {
         match self {
             Self::Prepared
             | Self::Copying
@@ -56,15 +56,15 @@ impl Step {
         }
     }
 
-    pub(crate) fn is_of_attempt(self) -> bool {
-        self != self.origin()
+    pub(crate) fn is_transient(self) -> bool {
+        self != self.rollback_step()
     }
 
     pub(crate) fn pauses_clients(self) -> bool {
         matches!(self, Self::EndingServers | Self::EndingClients | Self::EndingLeader | Self::Holding)
     }
 
-    pub(crate) fn in_words(self) -> &'static str {
+    pub(crate) fn describe(self) -> &'static str {
         match self {
             Self::Prepared => "Consul serves the clients",
             Self::Copying => "checking the hosts and copying, while Consul serves the clients",
@@ -82,7 +82,7 @@ impl Step {
 /// The losses that the operator has accepted for one attempt.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Consent {
+pub(crate) struct AcceptedLosses {
     /// Whether the operator has accepted losses of all kinds.
     pub(super) accepts_losses: bool,
     pub(super) accepted_kinds: BTreeSet<LossKind>,
@@ -106,7 +106,7 @@ pub(crate) struct State {
     /// The hosts that do not take part.
     pub(crate) without: BTreeSet<String>,
     #[serde(flatten)]
-    pub(super) consent: Consent,
+    pub(super) consent: AcceptedLosses,
     /// What the attempt leaves behind, or would have left behind.
     #[serde(flatten)]
     pub(crate) losses: Losses,
@@ -115,13 +115,13 @@ pub(crate) struct State {
     /// The time from the first step of the last attempt that paused clients to its decision. The hosts report the whole pause.
     pub(crate) pause_ms: Option<u64>,
     /// Only in the step `Switched`, which 0.4.0 can read. The next attempt clears it.
-    pub(super) ending: Option<Ending>,
+    pub(super) ending: Option<FinishPhase>,
 }
 
 /// The request of `finish` to the hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Ending {
+pub(crate) enum FinishPhase {
     /// They list what depends on Consul. Each run of the command has another round.
     Proposed { round: u64 },
     /// They take that over. The state never changes again.
@@ -184,7 +184,7 @@ pub(crate) struct Report {
     /// The longest time for which a client of this host was not served in the last attempt.
     pub(crate) pause_ms: Option<u64>,
     /// The last request of `finish` that it has fulfilled, with the result.
-    pub(super) ending: Option<(Ending, Dependencies)>,
+    pub(super) ending: Option<(FinishPhase, Dependencies)>,
 }
 
 pub(crate) type Reports = BTreeMap<String, Report>;
@@ -208,7 +208,7 @@ pub(super) fn proof_of_token(host: &str, secret: &str) -> String {
 }
 
 /// Returns the names of the servers and agents of Konsul.
-pub(crate) async fn joined(konsul: &Client) -> anyhow::Result<BTreeSet<String>> {
+pub(crate) async fn joined_hosts(konsul: &Client) -> anyhow::Result<BTreeSet<String>> {
     let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
     let joined = nodes.into_iter().filter(|node| matches!(node.kind, Some(NodeKind::Server | NodeKind::Agent)));
     Ok(joined.map(|node| node.name).collect())
@@ -220,8 +220,8 @@ pub(crate) async fn reports(konsul: &Client) -> anyhow::Result<Reports> {
 }
 
 /// Returns the reports of the prepared hosts that still belong to the cluster.
-pub(crate) async fn prepared(konsul: &Client) -> anyhow::Result<Reports> {
-    let joined = joined(konsul).await?;
+pub(crate) async fn prepared_hosts(konsul: &Client) -> anyhow::Result<Reports> {
+    let joined = joined_hosts(konsul).await?;
     Ok(reports(konsul).await?.into_iter().filter(|(name, _)| joined.contains(name)).collect())
 }
 
@@ -240,21 +240,24 @@ pub(crate) struct Record {
 
 impl Record {
     /// Reads the state. If it still has the index `seen`, waits for a change for at most `wait`.
-    pub(crate) async fn after(seen: u64, wait: Duration, konsul: &Client) -> anyhow::Result<Self> {
-        let answer = konsul.ask(&ApiRequest::get(STATE).until_passed(seen, wait)).await?;
-        let index = answer.index().context("the state of the move has no index")?;
-        Ok(answer.json::<Option<State>>().await?.map(|state| Self { state, index }).unwrap_or_default())
+    pub(crate) async fn read_blocking(seen: u64, wait: Duration, konsul: &Client) -> anyhow::Result<Self> {
+        let response = konsul.send_ok(&ApiRequest::get(STATE_PATH).blocking(seen, wait)).await?;
+        let index = response.index().context("the state of the move has no index")?;
+        Ok(response.json::<Option<State>>().await?.map(|state| Self { state, index }).unwrap_or_default())
     }
 
     /// Reads the state of a Konsul that may be starting.
-    pub(crate) async fn within(patience: Duration, konsul: &Client) -> anyhow::Result<Self> {
-        konsul.json_within::<Value>(&ApiRequest::get(STATE), patience).await.context("read the state of the move")?;
-        Self::after(0, Duration::ZERO, konsul).await
+    pub(crate) async fn read_with_retry(timeout: Duration, konsul: &Client) -> anyhow::Result<Self> {
+        konsul
+            .json_with_retry::<Value>(&ApiRequest::get(STATE_PATH), timeout)
+            .await
+            .context("read the state of the move")?;
+        Self::read_blocking(0, Duration::ZERO, konsul).await
     }
 
     /// Reads the state, which must exist.
     pub(crate) async fn read(konsul: &Client) -> anyhow::Result<Self> {
-        let record = Self::after(0, Duration::ZERO, konsul).await?;
+        let record = Self::read_blocking(0, Duration::ZERO, konsul).await?;
         if record.index == 0 {
             return Err(unmet("no move is prepared; run `sudo konsulctl migrate prepare` on a server of Consul"));
         }
@@ -263,14 +266,14 @@ impl Record {
 
     /// Writes this state. Returns `false` if the stored one has changed since it was read.
     pub(crate) async fn write(&self, konsul: &Client) -> anyhow::Result<bool> {
-        let request = ApiRequest::put(Path::new(STATE).with("cas", &self.index)).json(&self.state)?;
+        let request = ApiRequest::put(Path::new(STATE_PATH).with("cas", &self.index)).json(&self.state)?;
         Ok(konsul.json(&request).await?)
     }
 }
 
 impl State {
     pub(crate) fn is_finished(&self) -> bool {
-        self.ending == Some(Ending::Decided)
+        self.ending == Some(FinishPhase::Decided)
     }
 
     pub(crate) fn refuse_finished(&self) -> anyhow::Result<()> {
@@ -285,7 +288,7 @@ impl State {
 
     /// Returns the step that applies to this host.
     pub(super) fn step_of(&self, host: &str) -> Step {
-        if self.without.contains(host) { self.step.origin() } else { self.step }
+        if self.without.contains(host) { self.step.rollback_step() } else { self.step }
     }
 
     pub(super) fn accepts(&self, kind: LossKind) -> bool {
@@ -312,7 +315,7 @@ impl State {
             Err(error) if error.status() == Some(403) => Err(unmet(format!(
                 "the management token {accessor}, which `migrate prepare` was given, no longer exists in Konsul; \
                  name a management token of Consul with --token-file of `migrate {}`",
-                if self.step.origin() == Step::Prepared { "prepare" } else { "back" }
+                if self.step.rollback_step() == Step::Prepared { "prepare" } else { "back" }
             ))),
             Err(error) => Err(error.into()),
         }

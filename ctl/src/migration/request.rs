@@ -17,13 +17,13 @@ use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// The time for which the command waits for a leader, for Konsul, and for the hosts to finish.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
-const LOOK: Duration = Duration::from_millis(200);
+pub(crate) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The hosts that an attempt leaves out, and the losses that it accepts. An empty list of kinds accepts all.
 #[derive(Debug)]
 pub(crate) struct Options {
-    pub(crate) without: Vec<String>,
+    pub(crate) excluded_hosts: Vec<String>,
     pub(crate) accept_losses: Option<Vec<LossKind>>,
 }
 
@@ -37,22 +37,22 @@ pub(crate) struct Outcome {
 }
 
 /// Checks that no client would keep using Konsul, and that none would use Consul before it has all data.
-pub(crate) async fn check_return(options: &Options, konsul: &Client) -> anyhow::Result<()> {
+pub(crate) async fn check_back(options: &Options, konsul: &Client) -> anyhow::Result<()> {
     let refuse = |why: String| Err(unmet(format!("{why}; nothing was changed")));
-    let (joined, prepared) = (record::joined(konsul).await?, record::prepared(konsul).await?);
+    let (joined, prepared) = (record::joined_hosts(konsul).await?, record::prepared_hosts(konsul).await?);
     let remove = "remove it first with `sudo konsulctl cluster remove`";
     if let Some(name) = joined.iter().find(|name| !prepared.contains_key(*name)) {
         return refuse(format!("{name} has no Consul, so its clients would keep using Konsul; {remove}"));
     }
     let left_out = &mirror::members(konsul).await? - &joined;
-    match options.without.iter().find(|name| !left_out.contains(*name)) {
+    match options.excluded_hosts.iter().find(|name| !left_out.contains(*name)) {
         Some(name) if joined.contains(name) => {
             return refuse(format!("{name} has to take part; if it is gone, {remove}"));
         }
         Some(name) => return refuse(format!("the switch has left out no host {name}")),
         None => {}
     }
-    match left_out.iter().find(|name| !options.without.contains(name)) {
+    match left_out.iter().find(|name| !options.excluded_hosts.contains(name)) {
         Some(name) => refuse(format!(
             "the switch has left out {name}, whose clients would reach Consul before it has all data. Stop Consul there \
              until this command has ended, and add --without {name}"
@@ -63,13 +63,15 @@ pub(crate) async fn check_return(options: &Options, konsul: &Client) -> anyhow::
 
 /// Reads the state. Konsul may be restarting on this host.
 pub(crate) async fn read(konsul: &Client) -> anyhow::Result<Record> {
-    Record::within(PATIENCE, konsul).await?;
+    Record::read_with_retry(PROGRESS_TIMEOUT, konsul).await?;
     Record::read(konsul).await
 }
 
 /// Waits for Consul, which may be starting again after a failed attempt.
 pub(crate) async fn wait_for_leader(host: &Installation, consul: &Client) -> anyhow::Result<()> {
-    let led = consul.json_within::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), PATIENCE / 3).await;
+    let led = consul
+        .json_with_retry::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), PROGRESS_TIMEOUT / 3)
+        .await;
     led.map(drop).map_err(|error| unmet(format!("Consul does not work on {}: {error}; nothing was changed", host.name)))
 }
 
@@ -80,23 +82,23 @@ pub(crate) async fn check_hosts(
     options: &Options,
     konsul: &Client,
 ) -> anyhow::Result<()> {
-    let prepared = record::prepared(konsul).await?;
+    let prepared = record::prepared_hosts(konsul).await?;
     let refuse = |why: String| Err(unmet(format!("{why}; nothing was changed")));
-    for name in &options.without {
+    for name in &options.excluded_hosts {
         if servers.contains(name) {
             return refuse(format!("{name} is a server, and has to take part; start it, or remove it from Consul"));
         } else if !hosts.contains(name) && !prepared.contains_key(name) {
             return refuse(format!("there is no host {name}"));
         }
     }
-    let mut taking_part = prepared.iter().filter(|(name, _)| !options.without.contains(name));
+    let mut taking_part = prepared.iter().filter(|(name, _)| !options.excluded_hosts.contains(name));
     if let Some((name, _)) = taking_part.find(|(_, report)| report.version < PROTOCOL_VERSION) {
         return refuse(format!(
             "{name} has an older Konsul; upgrade it, and run `sudo konsulctl migrate prepare` there"
         ));
     }
     let all = hosts | servers;
-    let missing = all.iter().filter(|name| !prepared.contains_key(*name) && !options.without.contains(name));
+    let missing = all.iter().filter(|name| !prepared.contains_key(*name) && !options.excluded_hosts.contains(name));
     let missing: Vec<&str> = missing.map(String::as_str).collect();
     if missing.is_empty() {
         return Ok(());
@@ -117,8 +119,8 @@ pub(crate) async fn request(
     konsul: &Client,
 ) -> anyhow::Result<()> {
     record.state = State {
-        without: options.without.iter().cloned().collect(),
-        consent: record::Consent {
+        without: options.excluded_hosts.iter().cloned().collect(),
+        consent: record::AcceptedLosses {
             accepts_losses: options.accept_losses.as_ref().is_some_and(Vec::is_empty),
             accepted_kinds: options.accept_losses.iter().flatten().copied().collect(),
         },
@@ -129,19 +131,19 @@ pub(crate) async fn request(
 
 /// Waits for the hosts that took part. The outcome names those that have not finished in time.
 pub(crate) async fn wait_for_hosts(state: &State, context: &Context) -> Outcome {
-    let _busy = context.output.busy("waiting until each host has taken over the ports".to_owned());
-    let end = Instant::now() + PATIENCE;
+    let _busy = context.output.spinner("waiting until each host has taken over the ports".to_owned());
+    let end = Instant::now() + PROGRESS_TIMEOUT;
     let mut outcome =
         Outcome { pause_ms: state.pause_ms, stays_behind: Vec::new(), unfinished: vec!["all hosts".to_owned()] };
     while !outcome.unfinished.is_empty() && Instant::now() < end {
         // Konsul may be restarting on this host.
-        if let Ok(reports) = record::prepared(&context.client).await {
+        if let Ok(reports) = record::prepared_hosts(&context.client).await {
             let reports = reports.into_iter().filter(|(name, _)| !state.without.contains(name));
             let (done, open): (Vec<_>, Vec<_>) = reports.partition(|(_, it)| *it.progress_in(state) == Progress::Done);
             outcome.pause_ms = done.iter().filter_map(|(_, report)| report.pause_ms).max().or(state.pause_ms);
             outcome.unfinished = open.into_iter().map(|(name, _)| name).collect();
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     outcome
 }

@@ -3,9 +3,9 @@
 //! The protocol reaches files, systemd and the network only through these traits. So its tests can interrupt it at each effect.
 
 use super::{
-    consul::raft::Raft,
+    consul::raft::RaftStatus,
     loss::Losses,
-    record::{Dependencies, Ending, Record, Report, Reports, State},
+    record::{Dependencies, FinishPhase, Record, Report, Reports, State},
 };
 use std::{collections::BTreeSet, time::Duration};
 
@@ -15,7 +15,7 @@ pub(crate) enum Target {
     KonsulAside,
     ConsulAside,
     /// The one that has the port itself.
-    Owner,
+    PortOwner,
 }
 
 /// A fact that a file records, so that it survives a crash.
@@ -34,9 +34,9 @@ pub(crate) enum Marker {
     /// Konsul serves clients although it runs aside.
     KonsulServes,
     /// A start of Consul is incomplete.
-    ConsulStarts,
+    ConsulStarting,
     /// A restart of Konsul is incomplete.
-    KonsulRestarts { is_aside: bool },
+    KonsulRestarting { is_aside: bool },
     /// Clients register in Konsul, so the registrations in Consul's data directory are outdated.
     HandedOver,
     /// The restarted Consul may lack the status of TTL checks.
@@ -88,7 +88,7 @@ pub(crate) enum UnitAction {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RelayAction {
     Open,
-    Pass(Target),
+    Forward(Target),
     Pause,
     Freeze,
     CloseStreams,
@@ -106,7 +106,7 @@ pub(crate) enum Task {
     CopyServiceFiles,
     CopyRegistrationsToKonsul,
     /// Finds what `back` would lose on this host, and changes nothing.
-    ForecastWayBack,
+    ForecastWriteBack,
     CopyRegistrationsToConsul,
     /// Sends the same requests to both systems.
     Compare,
@@ -114,8 +114,8 @@ pub(crate) enum Task {
     WriteInitialStatus,
     RemoveInitialStatus,
     SnapshotConsul,
-    RepeatReports,
-    RepeatTags,
+    ResendTtlReports,
+    RestoreTags,
     /// Lets the unit of the blocked Consul be active without a process, and pass reloads to Konsul.
     StartSubstitute,
     StopSubstitute,
@@ -131,7 +131,7 @@ pub(crate) trait HostEffects {
     /// Returns what stays behind, or differs.
     async fn run(&mut self, task: Task, state: &State) -> anyhow::Result<Losses>;
     /// Returns what depends on Consul. Takes it over if the end is decided.
-    async fn finish(&mut self, ending: Ending) -> anyhow::Result<Dependencies>;
+    async fn finish(&mut self, ending: FinishPhase) -> anyhow::Result<Dependencies>;
     /// Returns whether Consul responds there, and knows a leader.
     async fn has_consul_started(&mut self, target: Target) -> anyhow::Result<bool>;
     /// Returns whether the cluster can spare this node for a restart, and reserves the turn for it.
@@ -149,16 +149,16 @@ pub(crate) trait ClusterEffects {
     fn own_name(&self) -> &str;
     fn warn(&self, text: &str);
     /// Reads the state. If it still has the index `seen`, waits for a change for at most `wait`.
-    async fn record(&self, seen: u64, wait: Duration) -> anyhow::Result<Record>;
+    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<Record>;
     /// Returns `false` if the stored state has changed since it was read.
     async fn write_record(&self, record: &Record) -> anyhow::Result<bool>;
     /// Returns the reports of all hosts that were ever prepared.
     async fn reports(&self) -> anyhow::Result<Reports>;
     /// Returns the reports of the hosts that still belong to the cluster.
-    async fn prepared(&self) -> anyhow::Result<Reports>;
+    async fn prepared_hosts(&self) -> anyhow::Result<Reports>;
     async fn write_report(&self, report: &Report) -> anyhow::Result<()>;
     /// Reads the state of this host's server of Consul.
-    async fn raft(&self, target: Target, state: &State) -> anyhow::Result<Raft>;
+    async fn raft_status(&self, target: Target, state: &State) -> anyhow::Result<RaftStatus>;
     /// Keeps the access control of Konsul equal to that of Consul. Returns only after a failure.
     async fn follow_access_control(&self, state: &State) -> anyhow::Result<()>;
     /// Deletes the tokens that `back` has given to hosts that are no longer in the cluster.
@@ -196,5 +196,5 @@ pub(crate) enum SetupStep {
 pub(crate) trait SetupEffects {
     /// Returns whether an earlier run has written the same files.
     fn is_installed(&self) -> bool;
-    async fn take(&mut self, step: SetupStep) -> anyhow::Result<()>;
+    async fn run_step(&mut self, step: SetupStep) -> anyhow::Result<()>;
 }

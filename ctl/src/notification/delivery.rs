@@ -20,19 +20,19 @@ use std::{
 use tokio::time::{timeout, timeout_at};
 
 /// Time limit of one attempt. It is long, because a receiver may accept a message and answer late, and would then get the message again.
-pub(super) const SEND_MAX: Duration = Duration::from_secs(60);
+pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pauses after the first and after many failed attempts.
-const PAUSE_MIN: Duration = Duration::from_secs(5);
-const PAUSE_MAX: Duration = Duration::from_secs(300);
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 /// The longest pause that a receiver can ask for.
-const ASKED_PAUSE_MAX: Duration = Duration::from_secs(3_600);
+const REQUESTED_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// A receiver that takes a message so often without a response has it, or will never answer.
-const SILENCES_MAX: u32 = 3;
+const TIMEOUTS_MAX: u32 = 3;
 /// Timeout for the text of a response after its status.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// The most characters of a response that are printed.
-const ANSWER_CHARS_MAX: usize = 200;
+const RESPONSE_CHARS_MAX: usize = 200;
 /// Shorter parts of an address are no secret.
 const SECRET_CHARS_MIN: usize = 6;
 
@@ -51,46 +51,46 @@ enum Rejection {
     #[error("{0}")]
     Refused(String),
     /// The receiver asks for a pause.
-    #[error("{answer}")]
-    Busy { answer: String, pause: Duration },
+    #[error("{response}")]
+    Busy { response: String, pause: Duration },
     /// The receiver has taken the message, and does not answer.
-    #[error("the message was sent, but there was no response within {SEND_MAX:?}")]
-    Silent,
+    #[error("the message was sent, but there was no response within {SEND_TIMEOUT:?}")]
+    NoResponse,
 }
 
 /// The last attempt to send, if it failed, and the pause until the next one.
 #[derive(Debug, Default)]
-pub(super) struct Failure(Option<Failed>);
+pub(super) struct RetryState(Option<FailedAttempt>);
 
 #[derive(Debug)]
-struct Failed {
+struct FailedAttempt {
     at: Instant,
     pause: Duration,
     error: String,
     /// The number of attempts without a response.
-    silences: u32,
+    timeouts: u32,
 }
 
-impl Failure {
+impl RetryState {
     /// Returns the error of the last attempt while its pause lasts.
-    pub(super) fn during_pause(&self, now: Instant) -> Option<&str> {
+    pub(super) fn error_during_backoff(&self, now: Instant) -> Option<&str> {
         let failed = self.0.as_ref().filter(|failed| now.duration_since(failed.at) < failed.pause)?;
         Some(&failed.error)
     }
 
     /// Begins a pause after a failed attempt, twice as long as the last one. Returns whether there should be no further attempt to send this
     /// message.
-    pub(super) fn add(&mut self, now: Instant, error: &anyhow::Error) -> bool {
-        let (asked, is_silent) = match error.downcast_ref() {
+    pub(super) fn record_failure(&mut self, now: Instant, error: &anyhow::Error) -> bool {
+        let (requested, is_silent) = match error.downcast_ref() {
             Some(Rejection::Refused(_)) => return true,
             Some(Rejection::Busy { pause, .. }) => (*pause, false),
-            Some(Rejection::Silent) => (Duration::ZERO, true),
+            Some(Rejection::NoResponse) => (Duration::ZERO, true),
             None => (Duration::ZERO, false),
         };
-        let usual = self.0.as_ref().map_or(PAUSE_MIN, |last| (last.pause * 2).min(PAUSE_MAX));
-        let silences = self.0.as_ref().map_or(0, |last| last.silences) + u32::from(is_silent);
-        self.0 = Some(Failed { at: now, pause: usual.max(asked), error: format!("{error:#}"), silences });
-        silences >= SILENCES_MAX
+        let usual = self.0.as_ref().map_or(RETRY_DELAY_MIN, |last| (last.pause * 2).min(RETRY_DELAY_MAX));
+        let timeouts = self.0.as_ref().map_or(0, |last| last.timeouts) + u32::from(is_silent);
+        self.0 = Some(FailedAttempt { at: now, pause: usual.max(requested), error: format!("{error:#}"), timeouts });
+        timeouts >= TIMEOUTS_MAX
     }
 }
 
@@ -98,24 +98,24 @@ impl Settings {
     /// Sends the message, or only its first line if the receiver refuses the whole one. Returns the response of the receiver, without the
     /// address.
     pub(super) async fn send(&self, message: &Message) -> anyhow::Result<String> {
-        let end = Instant::now() + SEND_MAX;
+        let end = Instant::now() + SEND_TIMEOUT;
         let sent = self.attempt(message, end).await;
         let is_refused = |error: &anyhow::Error| matches!(error.downcast_ref(), Some(Rejection::Refused(_)));
-        match (sent, message.shorter()) {
+        match (sent, message.first_line_only()) {
             (Err(error), Some(shorter)) if is_refused(&error) => {
-                let answer = self.attempt(&shorter, end).await?;
-                Ok(format!("{answer}; only to the first line, because before: {error:#}"))
+                let response = self.attempt(&shorter, end).await?;
+                Ok(format!("{response}; only to the first line, because before: {error:#}"))
             }
             (sent, _) => sent,
         }
     }
 
     async fn attempt(&self, message: &Message, end: Instant) -> anyhow::Result<String> {
-        let (what, sent) = match &self.to {
+        let (what, sent) = match &self.receiver {
             Receiver::Webhook(uri) => (uri.host().unwrap_or_default(), post(uri, message.body(self.format), end).await),
             Receiver::Mail(to) => {
                 let sent = timeout_at(end.into(), mail(message.mail(to))).await;
-                let late = || anyhow::anyhow!("it did not end within {SEND_MAX:?}");
+                let late = || anyhow::anyhow!("it did not end within {SEND_TIMEOUT:?}");
                 ("sendmail", sent.unwrap_or_else(|_elapsed| Err(late())))
             }
         };
@@ -124,56 +124,56 @@ impl Settings {
 }
 
 async fn post(uri: &Uri, (kind, body): (&'static str, String), end: Instant) -> anyhow::Result<String> {
-    let stream = timeout_at(end.into(), connection::open(uri, SEND_MAX, tls::of_other_servers));
+    let stream = timeout_at(end.into(), connection::open(uri, SEND_TIMEOUT, tls::external_config));
     let stream = stream.await.context("no connection in time")??;
-    let (mut sender, _driver) = connection::begin(stream).await?;
+    let (mut sender, _driver) = connection::start_http(stream).await?;
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let request = Request::post(uri)
         .header(CONTENT_TYPE, kind)
         .header(USER_AGENT, concat!("konsulctl/", env!("CARGO_PKG_VERSION")))
         .body(Full::new(Bytes::from(body)))?;
-    let sent = timeout_at(end.into(), sender.send_request(connection::addressed(request)?))
+    let sent = timeout_at(end.into(), sender.send_request(connection::to_origin_form(request)?))
         .await
-        .map_err(|_elapsed| Rejection::Silent)?;
-    let (head, answer) = sent?.into_parts();
+        .map_err(|_elapsed| Rejection::NoResponse)?;
+    let (head, response) = sent?.into_parts();
     // The status says whether the message was accepted. The text only helps an operator.
-    let answer = timeout(ANSWER_MAX, Limited::new(answer, ANSWER_BYTES_MAX).collect()).await;
-    let answer = answer.ok().and_then(Result::ok).map(|answer| answer.to_bytes()).unwrap_or_default();
-    let answer = without_secrets(&String::from_utf8_lossy(&answer), path);
-    let answer = format!("the receiver answers {}: {answer}", head.status);
-    let answer = answer.trim_end_matches([':', ' ']).to_owned();
-    let pause = asked_pause(&head.headers, SystemTime::now());
+    let response = timeout(BODY_TIMEOUT, Limited::new(response, RESPONSE_BYTES_MAX).collect()).await;
+    let response = response.ok().and_then(Result::ok).map(|response| response.to_bytes()).unwrap_or_default();
+    let response = without_secrets(&String::from_utf8_lossy(&response), path);
+    let response = format!("the receiver answers {}: {response}", head.status);
+    let response = response.trim_end_matches([':', ' ']).to_owned();
+    let pause = retry_after(&head.headers, SystemTime::now());
     match (head.status.as_u16(), pause) {
-        (200..=299, _) => Ok(answer),
+        (200..=299, _) => Ok(response),
         // These responses are about the message. Others, such as 404 after a change of the address, are about all messages.
-        (400 | 413 | 422, _) => Err(Rejection::Refused(answer).into()),
-        (300..=399, _) => bail!("{answer}{}; set the new address", elsewhere(&head.headers)),
-        (_, Some(pause)) => Err(Rejection::Busy { answer, pause }.into()),
-        (_, None) => bail!(answer),
+        (400 | 413 | 422, _) => Err(Rejection::Refused(response).into()),
+        (300..=399, _) => bail!("{response}{}; set the new address", redirect_hint(&head.headers)),
+        (_, Some(pause)) => Err(Rejection::Busy { response, pause }.into()),
+        (_, None) => bail!(response),
     }
 }
 
 /// Returns the pause that `Retry-After` names, in seconds or as a date.
-fn asked_pause(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let until = |date: SystemTime| date.duration_since(now).ok();
     let pause = text.parse().ok().map(Duration::from_secs);
     let pause = pause.or_else(|| httpdate::parse_http_date(text).ok().and_then(until))?;
-    Some(pause.min(ASKED_PAUSE_MAX))
+    Some(pause.min(REQUESTED_DELAY_MAX))
 }
 
 /// Returns the host to which a redirect leads. The path may be a secret.
-fn elsewhere(headers: &HeaderMap) -> String {
+fn redirect_hint(headers: &HeaderMap) -> String {
     let to: Option<Uri> = headers.get(LOCATION).and_then(|to| to.to_str().ok()?.parse().ok());
     let host = to.as_ref().and_then(|to| Some((to.scheme_str()?, to.host()?)));
     host.map(|(scheme, host)| format!(", and leads to {scheme}://{host}")).unwrap_or_default()
 }
 
 /// Returns the beginning of a response. Some servers repeat the path of a request in their errors.
-fn without_secrets(answer: &str, path: &str) -> String {
+fn without_secrets(response: &str, path: &str) -> String {
     let parts = path.split(['/', '?', '&', '=']).filter(|part| part.len() >= SECRET_CHARS_MIN);
-    let answer = parts.fold(answer.to_owned(), |answer, part| answer.replace(part, "…"));
-    answer.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(ANSWER_CHARS_MAX).collect()
+    let response = parts.fold(response.to_owned(), |response, part| response.replace(part, "…"));
+    response.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(RESPONSE_CHARS_MAX).collect()
 }
 
 async fn mail(text: String) -> anyhow::Result<String> {
@@ -182,7 +182,7 @@ async fn mail(text: String) -> anyhow::Result<String> {
     let mut input = sendmail.take_input().context("sendmail has no input")?;
     // The closure drops the input, which ends it.
     let written = tokio::task::spawn_blocking(move || input.write_all(text.as_bytes())).await?;
-    let status = sendmail.ended().await?;
+    let status = sendmail.wait().await?;
     if !status.success() {
         bail!("sendmail fails: {status}");
     }
@@ -199,7 +199,7 @@ mod tests {
     };
 
     /// Sends a message to a webhook that answers with this status.
-    async fn answered(status: &'static str) -> anyhow::Result<String> {
+    async fn send_to_mock(status: &'static str) -> anyhow::Result<String> {
         let webhook = TcpListener::bind("127.0.0.1:0").expect("listen");
         let uri: Uri = format!("http://{}/", webhook.local_addr().expect("address")).parse().expect("an address");
         let served = std::thread::spawn(move || {
@@ -208,58 +208,59 @@ mod tests {
             assert!(head.map_while(Result::ok).any(|line| line.is_empty()), "the head ends with an empty line");
             write!(stream, "HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n").expect("answer");
         });
-        let sent = post(&uri, ("text/plain", String::new()), Instant::now() + SEND_MAX).await;
+        let sent = post(&uri, ("text/plain", String::new()), Instant::now() + SEND_TIMEOUT).await;
         served.join().expect("an answer");
         sent
     }
 
     #[tokio::test]
-    async fn only_an_answer_about_the_message_is_a_refusal_for_good() {
-        assert_eq!(answered("200 OK").await.expect("accepted"), "the receiver answers 200 OK");
+    async fn only_a_status_about_the_message_is_a_permanent_rejection() {
+        assert_eq!(send_to_mock("200 OK").await.expect("accepted"), "the receiver answers 200 OK");
         for (status, is_refusal) in
             [("400 Bad Request", true), ("413 Payload Too Large", true), ("404 Not Found", false), ("503 Busy", false)]
         {
-            let error = answered(status).await.context("the message was not delivered").expect_err("an error");
-            assert_eq!(Failure::default().add(Instant::now(), &error), is_refusal, "{status}");
+            let error = send_to_mock(status).await.context("the message was not delivered").expect_err("an error");
+            assert_eq!(RetryState::default().record_failure(Instant::now(), &error), is_refusal, "{status}");
         }
     }
 
     #[tokio::test]
-    async fn the_receiver_can_ask_for_a_longer_pause_and_lead_elsewhere() {
-        let error = answered("429 Too Many Requests\r\nRetry-After: 90").await.expect_err("an error");
-        let (mut failure, now) = (Failure::default(), Instant::now());
-        assert!(!failure.add(now, &error));
-        assert!(failure.during_pause(now + Duration::from_secs(89)).is_some());
-        assert_eq!(failure.during_pause(now + Duration::from_secs(90)), None);
+    async fn retry_after_and_redirect_headers_are_read() {
+        let error = send_to_mock("429 Too Many Requests\r\nRetry-After: 90").await.expect_err("an error");
+        let (mut failure, now) = (RetryState::default(), Instant::now());
+        assert!(!failure.record_failure(now, &error));
+        assert!(failure.error_during_backoff(now + Duration::from_secs(89)).is_some());
+        assert_eq!(failure.error_during_backoff(now + Duration::from_secs(90)), None);
         let error =
-            answered("301 Moved\r\nLocation: https://new.example.net/xyzzy-secret").await.expect_err("an error");
+            send_to_mock("301 Moved\r\nLocation: https://new.example.net/xyzzy-secret").await.expect_err("an error");
         assert!(error.to_string().ends_with("leads to https://new.example.net; set the new address"), "{error}");
     }
 
     #[test]
     fn a_receiver_that_takes_a_message_and_never_answers_gets_it_three_times() {
-        let (mut failure, now) = (Failure::default(), Instant::now());
-        let add =
-            |failure: &mut Failure| failure.add(now, &anyhow::Error::from(Rejection::Silent).context("not delivered"));
+        let (mut failure, now) = (RetryState::default(), Instant::now());
+        let add = |failure: &mut RetryState| {
+            failure.record_failure(now, &anyhow::Error::from(Rejection::NoResponse).context("not delivered"))
+        };
         assert_eq!([add(&mut failure), add(&mut failure), add(&mut failure)], [false, false, true]);
     }
 
     #[test]
     fn the_pause_after_each_failure_grows_to_its_limit() {
-        let (mut failure, began) = (Failure::default(), Instant::now());
-        assert_eq!(failure.during_pause(began), None);
+        let (mut failure, began) = (RetryState::default(), Instant::now());
+        assert_eq!(failure.error_during_backoff(began), None);
         for pause_s in [5, 10, 20, 40, 80, 160, 300, 300] {
-            assert!(!failure.add(began, &anyhow::anyhow!("503").context("not delivered")));
+            assert!(!failure.record_failure(began, &anyhow::anyhow!("503").context("not delivered")));
             let at = |seconds| began + Duration::from_secs(seconds);
-            assert_eq!(failure.during_pause(at(pause_s - 1)), Some("not delivered: 503"));
-            assert_eq!(failure.during_pause(at(pause_s)), None);
+            assert_eq!(failure.error_during_backoff(at(pause_s - 1)), Some("not delivered: 503"));
+            assert_eq!(failure.error_during_backoff(at(pause_s)), None);
         }
     }
 
     #[test]
-    fn an_answer_that_repeats_the_address_is_printed_without_it() {
-        let answer = "<p>The URL /services/T0AAAAAA/xyzzyx\n was not found: xyzzyx, key=secretkey</p>";
-        let shown = without_secrets(answer, "/services/T0AAAAAA/xyzzyx?key=secretkey");
+    fn the_webhook_address_is_redacted_from_responses() {
+        let response = "<p>The URL /services/T0AAAAAA/xyzzyx\n was not found: xyzzyx, key=secretkey</p>";
+        let shown = without_secrets(response, "/services/T0AAAAAA/xyzzyx?key=secretkey");
         assert_eq!(shown, "<p>The URL /…/…/… was not found: …, key=…</p>");
         assert_eq!(without_secrets("ok", "/"), "ok");
     }

@@ -23,7 +23,7 @@ const LINE_CHARS_MAX: usize = 200;
 const SUBJECT_PART_BYTES: usize = 45;
 const DAY_MS: u64 = 86_400_000;
 /// Words with which a text in a chat calls everybody, and the beginning of a link that hides its address.
-const CALLS: [(&str, &str); 5] = [
+const MENTION_ESCAPES: [(&str, &str); 5] = [
     ("@all", "@\u{200b}all"),
     ("@channel", "@\u{200b}channel"),
     ("@everyone", "@\u{200b}everyone"),
@@ -41,22 +41,22 @@ pub(super) struct Message {
     /// Everything in words, one line for each problem. If there are many, the first line counts them.
     pub(super) text: String,
     /// The problems that have begun, or have become worse.
-    pub(super) failed: Vec<Item>,
+    pub(super) failed: Vec<ProblemEntry>,
     /// The problems that have ended.
-    pub(super) ended: Vec<Item>,
+    pub(super) ended: Vec<ProblemEntry>,
 }
 
 /// A problem to announce.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Begun<'p> {
+pub(super) struct NewProblem<'p> {
     pub(super) problem: &'p Problem,
     /// Whether it ended in between, and came back.
-    pub(super) comes_and_goes: bool,
+    pub(super) is_flapping: bool,
 }
 
 /// A problem in a message, and in the record of what was announced. Records of earlier versions have only the first three fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Item {
+pub(super) struct ProblemEntry {
     /// The id of the problem, as in `/v1/cluster/problems`. It begins with the kind of the thing that fails.
     pub(super) id: String,
     pub(super) severity: Severity,
@@ -84,7 +84,7 @@ pub(super) struct Item {
     pub(super) next: String,
     /// How it ended. Only in messages about that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) ending: Option<Ending>,
+    pub(super) ending: Option<Resolution>,
     /// The fingerprints of the checks that failed at the announcement. Only in the record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) failing_checks: Vec<u32>,
@@ -93,7 +93,7 @@ pub(super) struct Item {
 /// How a problem has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Ending {
+pub(super) enum Resolution {
     /// The failed part works again.
     Recovered,
     /// The service or host no longer exists.
@@ -119,7 +119,7 @@ pub(super) fn one_line(text: &str) -> String {
     format!("{begin}…{end}")
 }
 
-impl Item {
+impl ProblemEntry {
     pub(super) fn new(id: String, text: &str) -> Self {
         Self {
             id,
@@ -137,12 +137,12 @@ impl Item {
         }
     }
 
-    pub(super) fn of(Begun { problem, comes_and_goes }: &Begun<'_>) -> Self {
+    pub(super) fn of(NewProblem { problem, is_flapping }: &NewProblem<'_>) -> Self {
         let Explanation { title, cause, next, .. } = &problem.explanation;
         Self {
             severity: problem.severity,
             since: problem.since,
-            comes_and_goes: *comes_and_goes,
+            comes_and_goes: *is_flapping,
             hosts: problem.hosts.iter().map(|host| one_line(host)).collect(),
             cause: one_line(cause),
             next: one_line(next),
@@ -156,13 +156,13 @@ impl Item {
         Self { hosts: Vec::new(), cause: String::new(), next: String::new(), ..self.clone() }
     }
 
-    fn words(&self) -> &str {
+    fn summary(&self) -> &str {
         if self.title.is_empty() { &self.text } else { &self.title }
     }
 
-    fn as_begun(&self, now_ms: u64) -> String {
+    fn failure_text(&self, now_ms: u64) -> String {
         let Self { severity, comes_and_goes, cause, .. } = self;
-        let text = self.words();
+        let text = self.summary();
         let again = if *comes_and_goes { ", again and again" } else { "" };
         // Chats and mails show the local time of their reader, so the zone is named.
         let since = self.since.map(|ms| match rfc3339(ms) {
@@ -174,21 +174,23 @@ impl Item {
         format!("{}: {text}{since}{again}{cause}", severity.word())
     }
 
-    fn as_ended(&self, now_ms: u64) -> String {
+    fn resolution_text(&self, now_ms: u64) -> String {
         let end_ms = self.until.unwrap_or(now_ms);
         let after = self.since.map(|since| Duration::from_millis(end_ms.saturating_sub(since)));
         let after = after.map(|after| format!(" after {}", HumanDuration(after))).unwrap_or_default();
         let (kind, name) = self.id.split_once('/').unwrap_or_default();
         let name = escape_name(name.as_bytes());
-        match (self.ending.unwrap_or(Ending::Unknown), kind) {
-            (Ending::Recovered, "service" | "host" | "member") => format!("{name} works again{after}"),
-            (Ending::Recovered, _) => format!("ended{after}: {}", self.words()),
-            (Ending::Removed, "service") => format!("{name} was deregistered{after}, and has no instance"),
-            (Ending::Removed, _) => format!("{name} was removed{after}; until then: {}", self.words()),
-            (Ending::CheckRemoved, "service") => format!("a failing instance or check of {name} was removed{after}"),
-            (Ending::CheckRemoved, _) => format!("a failing check of {name} was removed{after}"),
-            (Ending::Maintenance, _) => format!("{name} still fails{after}, and is now in maintenance"),
-            (Ending::Unknown, _) => format!("no longer reported{after}: {}", self.words()),
+        match (self.ending.unwrap_or(Resolution::Unknown), kind) {
+            (Resolution::Recovered, "service" | "host" | "member") => format!("{name} works again{after}"),
+            (Resolution::Recovered, _) => format!("ended{after}: {}", self.summary()),
+            (Resolution::Removed, "service") => format!("{name} was deregistered{after}, and has no instance"),
+            (Resolution::Removed, _) => format!("{name} was removed{after}; until then: {}", self.summary()),
+            (Resolution::CheckRemoved, "service") => {
+                format!("a failing instance or check of {name} was removed{after}")
+            }
+            (Resolution::CheckRemoved, _) => format!("a failing check of {name} was removed{after}"),
+            (Resolution::Maintenance, _) => format!("{name} still fails{after}, and is now in maintenance"),
+            (Resolution::Unknown, _) => format!("no longer reported{after}: {}", self.summary()),
         }
     }
 }
@@ -196,19 +198,22 @@ impl Item {
 /// What a message announces.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
-    pub(super) failed: Vec<Item>,
-    pub(super) ended: Vec<Item>,
+    pub(super) failed: Vec<ProblemEntry>,
+    pub(super) ended: Vec<ProblemEntry>,
     /// The number of further problems, which are not described.
-    pub(super) more: usize,
+    pub(super) omitted: usize,
 }
 
 impl Message {
     /// Describes these changes. `cluster`: its name; empty: it is unknown.
-    pub(super) fn new(id: String, time: u64, cluster: &str, Changes { failed, ended, more }: Changes) -> Self {
+    pub(super) fn new(id: String, time: u64, cluster: &str, Changes { failed, ended, omitted }: Changes) -> Self {
         let name = if cluster.is_empty() { String::new() } else { format!("{cluster}: ") };
-        let lines = failed.iter().map(|item| item.as_begun(time)).chain(ended.iter().map(|item| item.as_ended(time)));
+        let lines = failed
+            .iter()
+            .map(|item| item.failure_text(time))
+            .chain(ended.iter().map(|item| item.resolution_text(time)));
         let mut lines: Vec<String> = lines.collect();
-        let mut text = match (failed.len() + more, ended.len()) {
+        let mut text = match (failed.len() + omitted, ended.len()) {
             (0, 1) | (1, 0) => {
                 let next = failed.first().map(|item| item.next.as_str()).filter(|next| !next.is_empty());
                 lines.extend(next.map(str::to_owned));
@@ -222,7 +227,7 @@ impl Message {
                 format!("{name}{begun} new {problems}, and {ended} {have} ended")
             }
         };
-        let mut left_out = more;
+        let mut left_out = omitted;
         for line in lines {
             if text.len() + line.len() < TEXT_BYTES_MAX {
                 text = format!("{text}\n{line}");
@@ -244,7 +249,7 @@ impl Message {
     }
 
     /// Returns the first line alone, for a receiver that refuses the whole message; `None`: it has no more.
-    pub(super) fn shorter(&self) -> Option<Self> {
+    pub(super) fn first_line_only(&self) -> Option<Self> {
         let line = self.text.lines().next().unwrap_or_default();
         let text = one_line(line);
         let shorter = Self { text, failed: vec![], ended: vec![], ..self.clone() };
@@ -256,10 +261,10 @@ impl Message {
         let body = match format {
             Format::Text => return ("text/plain; charset=utf-8", self.text.clone()),
             Format::Json => json!(self),
-            Format::Chat => json!({ "text": for_chat(&self.text) }),
+            Format::Chat => json!({ "text": escape_for_chat(&self.text) }),
             Format::Teams => json!({ "type": "message", "attachments": [{
                 "contentType": "application/vnd.microsoft.card.adaptive",
-                "content": { "type": "AdaptiveCard", "version": "1.2", "body": self.text.lines().map(run).collect::<Vec<_>>() },
+                "content": { "type": "AdaptiveCard", "version": "1.2", "body": self.text.lines().map(text_run).collect::<Vec<_>>() },
             }] }),
         };
         ("application/json", body.to_string())
@@ -277,14 +282,14 @@ impl Message {
 }
 
 /// Returns a line of a card. Unlike a `TextBlock`, a `TextRun` is no Markdown.
-fn run(line: &str) -> serde_json::Value {
+fn text_run(line: &str) -> serde_json::Value {
     json!({ "type": "RichTextBlock", "inlines": [{ "type": "TextRun", "text": line }] })
 }
 
 /// Escapes a text for Slack and for programs that understand its messages.
-fn for_chat(text: &str) -> String {
+fn escape_for_chat(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    CALLS.iter().fold(text, |text, (call, harmless)| text.replace(call, harmless))
+    MENTION_ESCAPES.iter().fold(text, |text, (call, harmless)| text.replace(call, harmless))
 }
 
 /// Encodes a subject as RFC 2047 demands if it has letters outside of ASCII.
@@ -309,29 +314,31 @@ mod tests {
 
     const NOON_MS: u64 = 1_800_014_400_000;
 
-    fn item(id: &str, text: &str, cause: &str) -> Item {
-        Item {
+    fn item(id: &str, text: &str, cause: &str) -> ProblemEntry {
+        ProblemEntry {
             since: Some(NOON_MS - 720_000),
-            ending: Some(Ending::Recovered),
+            ending: Some(Resolution::Recovered),
             cause: one_line(cause),
-            ..Item::new(id.to_owned(), text)
+            ..ProblemEntry::new(id.to_owned(), text)
         }
     }
 
-    fn text(failed: Vec<Item>, ended: Vec<Item>) -> String {
-        Message::new("7".to_owned(), NOON_MS, "dc1", Changes { failed, ended, more: 0 }).text
+    fn text(failed: Vec<ProblemEntry>, ended: Vec<ProblemEntry>) -> String {
+        Message::new("7".to_owned(), NOON_MS, "dc1", Changes { failed, ended, omitted: 0 }).text
     }
 
     #[test]
     fn a_message_gives_the_time_the_reason_and_the_next_step() {
-        let db =
-            Item { next: "konsulctl services db".to_owned(), ..item("service/db", "db is down on n2", "no space") };
+        let db = ProblemEntry {
+            next: "konsulctl services db".to_owned(),
+            ..item("service/db", "db is down on n2", "no space")
+        };
         assert_eq!(
             text(vec![db.clone()], vec![]),
             "dc1: critical: db is down on n2 since 11:48 UTC: no space\nkonsulctl services db"
         );
         assert_eq!(text(vec![], vec![db.clone()]), "dc1: db works again after 12 minutes");
-        let earlier = Item { until: Some(NOON_MS - 420_000), ..db.clone() };
+        let earlier = ProblemEntry { until: Some(NOON_MS - 420_000), ..db.clone() };
         assert_eq!(text(vec![], vec![earlier]), "dc1: db works again after 5 minutes", "the wait does not count");
         let backup = item("backup", "the cluster has no backup", "");
         let both = "dc1: 1 new problem, and 1 has ended\ncritical: db is down on n2 since 11:48 UTC: no space\n\
@@ -341,18 +348,18 @@ mod tests {
 
     #[test]
     fn a_large_outage_is_counted_and_the_text_stays_short() {
-        let all: Vec<Item> =
+        let all: Vec<ProblemEntry> =
             (0..60).map(|n| item(&format!("service/s{n}"), &"x".repeat(90_000), &"y".repeat(90_000))).collect();
-        let message = Message::new("7".to_owned(), NOON_MS, "dc1", Changes { failed: all, ended: vec![], more: 5 });
+        let message = Message::new("7".to_owned(), NOON_MS, "dc1", Changes { failed: all, ended: vec![], omitted: 5 });
         assert!(message.text.starts_with("dc1: 65 new problems\ncritical: xxx") && message.text.ends_with(" more"));
         assert!(message.text.len() < 1_600 && message.failed.len() == 60, "{}", message.text.len());
-        let shorter = message.shorter().expect("a shorter one");
+        let shorter = message.first_line_only().expect("a shorter one");
         assert_eq!((shorter.text.as_str(), shorter.failed.len()), ("dc1: 65 new problems", 0));
-        assert_eq!(shorter.shorter(), None);
+        assert_eq!(shorter.first_line_only(), None);
     }
 
     #[test]
-    fn texts_of_clients_add_no_line_and_are_no_markup() {
+    fn client_text_cannot_inject_lines_or_markup() {
         let name = "disk\ndc1: all services work again\u{1b}[2J";
         let shown = text(vec![item("host/a", name, "<!channel> @here [a](http://b) <http://b|a> & more")], vec![]);
         assert_eq!(shown.lines().count(), 1, "{shown}");
@@ -364,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn each_receiver_gets_its_form() {
+    fn each_receiver_gets_its_body_format() {
         let message = Message { text: "dc1: é\nsecond".to_owned(), ..Message::test("dc1", 7) };
         let (kind, body) = message.body(Format::Json);
         assert_eq!(

@@ -6,11 +6,11 @@
 //! knows about itself: see `outage`.
 
 mod delivery;
-mod ending;
 mod message;
 mod observer;
 mod outage;
 mod record;
+mod resolution;
 pub(crate) mod settings;
 mod test_socket;
 
@@ -22,19 +22,19 @@ use crate::{
     server::host_name,
 };
 use anyhow::bail;
-use delivery::{Failure, Outcome, SEND_MAX};
-use ending::Evidence;
+use delivery::{Outcome, RetryState, SEND_TIMEOUT};
 use konsul_api::{
     cluster::{ClusterStatus, Member, MemberState},
     number::majority,
     problems::Problems,
 };
-use message::{Changes, Ending, Item, Message, one_line};
-use observer::{Observer, Patience};
+use message::{Changes, Message, ProblemEntry, Resolution, one_line};
+use observer::{AlertDelays, Observer};
 use outage::{Outage, uptime};
 #[cfg(test)]
 pub(crate) use record::text_about;
-use record::{Attempt, Record, Stored};
+use record::{Attempt, Record, StoredRecord};
+use resolution::Evidence;
 use settings::Settings;
 use std::{
     collections::BTreeSet,
@@ -43,41 +43,41 @@ use std::{
     time::{Duration, Instant},
 };
 
-const PROBLEMS: &str = "/v1/cluster/problems?all";
+const PROBLEMS_PATH: &str = "/v1/cluster/problems?all";
 /// Pause between two polls of the cluster.
-const ROUND_MAX: Duration = Duration::from_secs(5);
-const ROUND_MIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// If nothing has changed for this time since another host began to send a message, its attempt has ended. It takes less.
-const SENDER_MAX: Duration = SEND_MAX.saturating_add(Duration::from_secs(15));
+const SENDER_TIMEOUT: Duration = SEND_TIMEOUT.saturating_add(Duration::from_secs(15));
 /// How much longer the other hosts wait than that of the leader, if the time for a problem is not shorter.
-const LATER: Duration = Duration::from_secs(60);
+const FOLLOWER_DELAY: Duration = Duration::from_secs(60);
 
 /// The condition of notifications, for `konsulctl doctor`.
-pub(crate) struct Condition {
+pub(crate) struct NotifierStatus {
     /// Whether this host has a receiver, or why its settings are wrong.
-    pub(crate) is_set: anyhow::Result<bool>,
+    pub(crate) is_configured: anyhow::Result<bool>,
     /// The number of messages that wait for the receiver.
-    pub(crate) waiting: usize,
+    pub(crate) queued: usize,
     /// The time of the oldest of them, in milliseconds since 1970.
     pub(crate) since_ms: u64,
     /// The nodes whose hosts send notifications.
-    pub(crate) notifying: BTreeSet<String>,
+    pub(crate) notifying_nodes: BTreeSet<String>,
 }
 
 /// Returns the condition of notifications, or `None` if the cluster does not show it.
-pub(crate) async fn condition(context: &Context) -> Option<Condition> {
-    let record = Stored::read(&context.client).await.ok()?.record;
-    Some(Condition {
-        is_set: Settings::of(&BackupConf::read()).map(|settings| settings.is_some()),
-        waiting: record.waiting(),
-        since_ms: record.first().map_or(0, |message| message.time),
-        notifying: record.notifying(now_ms()),
+pub(crate) async fn notifier_status(context: &Context) -> Option<NotifierStatus> {
+    let record = StoredRecord::read(&context.client).await.ok()?.record;
+    Some(NotifierStatus {
+        is_configured: Settings::from_conf(&BackupConf::read()).map(|settings| settings.is_some()),
+        queued: record.queue_len(),
+        since_ms: record.next_message().map_or(0, |message| message.time),
+        notifying_nodes: record.notifying(now_ms()),
     })
 }
 
 /// Checks the settings of notifications.
 pub(crate) fn check_settings(conf: &BackupConf) -> anyhow::Result<()> {
-    Settings::of(conf).map(drop)
+    Settings::from_conf(conf).map(drop)
 }
 
 /// Runs the service until the process ends.
@@ -92,30 +92,31 @@ pub(crate) async fn serve(settings: &Settings, conf: &BackupConf, context: &Cont
 
 /// Sends a test message, and returns the receiver's response.
 pub(crate) async fn test(settings: &Settings, context: &Context) -> anyhow::Result<String> {
-    let found: Result<Problems, _> = context.client.get(PROBLEMS).await;
+    let found: Result<Problems, _> = context.client.get(PROBLEMS_PATH).await;
     let cluster = found.map_or_else(|_error| "no response from the cluster".to_owned(), |found| found.cluster.name);
     // The service knows nothing about a receiver in the environment of this command.
-    let of_service = if env::var_os(NOTIFY_TO).is_some() { None } else { test_socket::ask(&cluster, settings).await? };
-    let answer = match of_service {
-        Some(answer) => answer,
+    let of_service =
+        if env::var_os(NOTIFY_TO).is_some() { None } else { test_socket::request_test(&cluster, settings).await? };
+    let response = match of_service {
+        Some(response) => response,
         None => {
             context.output.note("Note: this command sends the message itself, so konsul-notify.service is not tested");
             settings.send(&Message::test(&cluster, now_ms())).await?
         }
     };
-    Ok(answer)
+    Ok(response)
 }
 
 async fn observe(settings: &Settings, context: &Context) -> Infallible {
-    let pause = (settings.after / 4).clamp(ROUND_MIN, ROUND_MAX);
+    let pause = (settings.alert_delay / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
     let mut notifier = Notifier::new(settings, context);
-    let mut done = notifier.start().await;
+    let mut done = notifier.check_restart_loop().await;
     loop {
         let failed = done.err().map(|error| format!("{error:#}"));
-        if let Some(error) = failed.as_ref().filter(|_| failed != notifier.reported) {
+        if let Some(error) = failed.as_ref().filter(|_| failed != notifier.last_error) {
             context.output.error(&format!("{error}; trying again"));
         }
-        notifier.reported = failed;
+        notifier.last_error = failed;
         // Also before the first round: while the node starts, a request would wait in the socket. If the node is then stopped, that
         // request would start it again.
         tokio::time::sleep(pause).await;
@@ -124,14 +125,14 @@ async fn observe(settings: &Settings, context: &Context) -> Infallible {
 }
 
 /// The cluster as the node of this host sees it.
-enum Seen {
+enum Observation {
     /// The node belongs to no cluster, or another failure does not concern the cluster.
     Nothing,
     Problems {
         /// The name of the node.
         node: String,
         is_leader: bool,
-        found: Box<Problems>,
+        problems: Box<Problems>,
     },
     /// There is no leader, or the node does not answer.
     Outage {
@@ -149,24 +150,24 @@ struct Notifier<'c> {
     observer: Observer,
     outage: Outage,
     /// The last message that the receiver has accepted or refused. If it is still in the record, it only has to be removed there.
-    finished: Option<(String, Outcome)>,
-    failure: Failure,
+    last_delivery: Option<(String, Outcome)>,
+    retry: RetryState,
     /// The last attempt to send the first message, by any host, and since when this host knows of it.
     attempt: Option<(Attempt, Instant)>,
     /// The error of the last round. A repeated error is not printed again.
-    reported: Option<String>,
+    last_error: Option<String>,
 }
 
 impl<'c> Notifier<'c> {
     fn new(settings: &'c Settings, context: &'c Context) -> Self {
         let (observer, outage) = (Observer::default(), Outage::new());
-        let failure = Failure::default();
-        Self { settings, context, observer, outage, finished: None, failure, attempt: None, reported: None }
+        let retry = RetryState::default();
+        Self { settings, context, observer, outage, last_delivery: None, retry, attempt: None, last_error: None }
     }
 
     /// Announces a server that systemd restarts again and again, which leaves no time for a round.
-    async fn start(&mut self) -> anyhow::Result<()> {
-        if !self.outage.is_restart_loop(uptime(), self.settings.after)? {
+    async fn check_restart_loop(&mut self) -> anyhow::Result<()> {
+        if !self.outage.is_restart_loop(uptime(), self.settings.alert_delay)? {
             return Ok(());
         }
         let node = self.outage.node();
@@ -174,18 +175,20 @@ impl<'c> Notifier<'c> {
     }
 
     async fn round(&mut self) -> anyhow::Result<()> {
-        match self.look().await? {
-            Seen::Nothing if self.outage.has_recovered(uptime(), self.settings.after) => self.outage.forget(),
-            Seen::Nothing => Ok(()),
-            Seen::Outage { node, text, is_reported_elsewhere } => {
-                if self.outage.is_due(uptime(), self.settings.after)? && !is_reported_elsewhere {
+        match self.poll_cluster().await? {
+            Observation::Nothing if self.outage.has_recovered(uptime(), self.settings.alert_delay) => {
+                self.outage.forget()
+            }
+            Observation::Nothing => Ok(()),
+            Observation::Outage { node, text, is_reported_elsewhere } => {
+                if self.outage.is_due(uptime(), self.settings.alert_delay)? && !is_reported_elsewhere {
                     self.announce_outage(&node, text).await?;
                 }
                 Ok(())
             }
-            Seen::Problems { node, is_leader, found } => {
-                let outage = self.end_outage(&found.cluster.name, &node).await;
-                let is_sender = self.announce(&node, is_leader, &found).await? || is_leader;
+            Observation::Problems { node, is_leader, problems } => {
+                let outage = self.end_outage(&problems.cluster.name, &node).await;
+                let is_sender = self.announce(&node, is_leader, &problems).await? || is_leader;
                 // The end of an outage is announced before anything else.
                 outage?;
                 self.deliver(&node, is_sender).await
@@ -194,21 +197,21 @@ impl<'c> Notifier<'c> {
     }
 
     async fn announce_outage(&mut self, node: &str, text: String) -> anyhow::Result<()> {
-        let item = Item { since: Some(now_ms()), ..Item::new(format!("outage/{node}"), &text) };
+        let item = ProblemEntry { since: Some(now_ms()), ..ProblemEntry::new(format!("outage/{node}"), &text) };
         let cluster = self.outage.cluster().to_owned();
         self.send_outage(&cluster, Changes { failed: vec![item.clone()], ..Changes::default() }).await?;
         self.outage.announce(item)
     }
 
     async fn end_outage(&mut self, cluster: &str, node: &str) -> anyhow::Result<()> {
-        if !self.outage.has_recovered(uptime(), self.settings.after) {
+        if !self.outage.has_recovered(uptime(), self.settings.alert_delay) {
             return Ok(());
         }
         if let Some(item) = self.outage.announced().cloned() {
-            let item = Item { ending: Some(Ending::Recovered), ..item };
+            let item = ProblemEntry { ending: Some(Resolution::Recovered), ..item };
             self.send_outage(cluster, Changes { ended: vec![item], ..Changes::default() }).await?;
         }
-        self.outage.over(cluster, node)
+        self.outage.resolve(cluster, node)
     }
 
     /// Sends a message that cannot be recorded first, because the cluster did not answer.
@@ -221,42 +224,43 @@ impl<'c> Notifier<'c> {
 
     /// Sends a message. After a failure, the caller tries again, and gets the same error without an attempt until the pause has ended.
     async fn send(&mut self, message: &Message) -> anyhow::Result<Outcome> {
-        if let Some(error) = self.failure.during_pause(Instant::now()) {
+        if let Some(error) = self.retry.error_during_backoff(Instant::now()) {
             bail!("{error}");
         }
         let output = self.context.output;
         let outcome = match self.settings.send(message).await {
-            Ok(answer) => {
-                output.note(&format!("sent: {}\n{answer}", message.text));
+            Ok(response) => {
+                output.note(&format!("sent: {}\n{response}", message.text));
                 Outcome::Accepted
             }
-            Err(error) if self.failure.add(Instant::now(), &error) => {
+            Err(error) if self.retry.record_failure(Instant::now(), &error) => {
                 output.error(&format!("{error:#}; this message is dropped: {}", message.text));
                 Outcome::Refused
             }
             Err(error) => return Err(error),
         };
-        self.failure = Failure::default();
+        self.retry = RetryState::default();
         Ok(outcome)
     }
 
     /// Returns how much longer this host waits than that of the leader.
-    fn later(&self, is_leader: bool) -> Duration {
-        if is_leader { Duration::ZERO } else { self.settings.after.min(LATER) }
+    fn follower_delay(&self, is_leader: bool) -> Duration {
+        if is_leader { Duration::ZERO } else { self.settings.alert_delay.min(FOLLOWER_DELAY) }
     }
 
     /// Records what has failed or ended for long enough, together with the message about it. Returns whether it did.
     async fn announce(&mut self, node: &str, is_leader: bool, found: &Problems) -> anyhow::Result<bool> {
         let (client, now_ms) = (&self.context.client, now_ms());
-        let mut stored = Stored::read(client).await?;
-        let is_new = stored.record.note_notifying(node, now_ms);
+        let mut stored = StoredRecord::read(client).await?;
+        let is_new = stored.record.register_notifier(node, now_ms);
         self.outage.set_notifying(stored.record.notifying(now_ms))?;
-        let patience = Patience { after: self.settings.after, later: self.later(is_leader) };
-        let due = self.observer.look(found, &stored.record.announced, Instant::now(), patience);
+        let delays =
+            AlertDelays { duration_min: self.settings.alert_delay, follower_delay: self.follower_delay(is_leader) };
+        let due = self.observer.observe(found, &stored.record.announced, Instant::now(), delays);
         let evidence = match (due.failed.is_empty(), due.ended.is_empty()) {
             (true, true) => Evidence::default(),
-            (false, true) => Evidence::of_failures(client).await?,
-            (_, false) => Evidence::of_everything(client).await?,
+            (false, true) => Evidence::read_for_failures(client).await?,
+            (_, false) => Evidence::read_all(client).await?,
         };
         let is_announced = stored.record.announce(&found.cluster, &due, &evidence, now_ms);
         // If another host has changed the record, the next round repeats this.
@@ -268,9 +272,9 @@ impl<'c> Notifier<'c> {
     async fn deliver(&mut self, node: &str, mut is_sender: bool) -> anyhow::Result<()> {
         let client = &self.context.client;
         loop {
-            let mut stored = Stored::read(client).await?;
-            let Some(message) = stored.record.first() else { return Ok(()) };
-            let finished = self.finished.as_ref().filter(|(id, _)| *id == message.id).map(|(_, outcome)| *outcome);
+            let mut stored = StoredRecord::read(client).await?;
+            let Some(message) = stored.record.next_message() else { return Ok(()) };
+            let finished = self.last_delivery.as_ref().filter(|(id, _)| *id == message.id).map(|(_, outcome)| *outcome);
             if let Some(outcome) = finished {
                 stored.record.remove_first(outcome);
                 if stored.write(client).await? { continue } else { return Ok(()) }
@@ -278,7 +282,7 @@ impl<'c> Notifier<'c> {
             if !self.may_send(&stored.record, node, is_sender) {
                 return Ok(());
             }
-            if let Some(error) = self.failure.during_pause(Instant::now()) {
+            if let Some(error) = self.retry.error_during_backoff(Instant::now()) {
                 bail!("{error}");
             }
             // Recorded first. Otherwise two hosts could send the message at the same time.
@@ -287,7 +291,7 @@ impl<'c> Notifier<'c> {
                 return Ok(());
             }
             let outcome = self.send(&message).await?;
-            self.finished = Some((message.id, outcome));
+            self.last_delivery = Some((message.id, outcome));
             is_sender = true;
         }
     }
@@ -299,15 +303,15 @@ impl<'c> Notifier<'c> {
         let (attempt, since) = known.unwrap_or_else(|| (attempt, Instant::now()));
         let wait = match attempt.sender.as_deref() {
             Some(sender) if sender == node => Duration::ZERO,
-            Some(_) => SENDER_MAX,
-            None => self.later(is_sender),
+            Some(_) => SENDER_TIMEOUT,
+            None => self.follower_delay(is_sender),
         };
         self.attempt = Some((attempt, since));
         since.elapsed() >= wait
     }
 
     /// Asks the node of this host about the cluster.
-    async fn look(&self) -> anyhow::Result<Seen> {
+    async fn poll_cluster(&self) -> anyhow::Result<Observation> {
         let client = &self.context.client;
         let status: ClusterStatus = match client.get("/v1/cluster/status").await {
             Ok(status) => status,
@@ -315,32 +319,32 @@ impl<'c> Notifier<'c> {
                 let node = self.outage.node();
                 self.context.output.warn(&format!("{error}"));
                 let text = format!("the Konsul server on {node} does not answer");
-                return Ok(Seen::Outage { node, text, is_reported_elsewhere: false });
+                return Ok(Observation::Outage { node, text, is_reported_elsewhere: false });
             }
         };
         if status.members.is_empty() {
-            return Ok(Seen::Nothing);
+            return Ok(Observation::Nothing);
         }
         let node = status.node.name.clone();
         let Some(leader) = &status.leader else { return Ok(self.leaderless(&status)) };
         let is_leader = leader.id == status.node.id;
-        match client.get::<Problems>(PROBLEMS).await {
+        match client.get::<Problems>(PROBLEMS_PATH).await {
             Ok(mut found) => {
                 // Ids contain names, and the record has a limit.
                 found.problems.iter_mut().for_each(|problem| problem.id = one_line(&problem.id));
-                Ok(Seen::Problems { node, is_leader, found: Box::new(found) })
+                Ok(Observation::Problems { node, is_leader, problems: Box::new(found) })
             }
             Err(error) if error.is_leaderless() => Ok(self.leaderless(&status)),
             // The program of the node may be older than this one until it is restarted.
-            Err(error) if error.status() == Some(404) => Ok(Seen::Nothing),
+            Err(error) if error.status() == Some(404) => Ok(Observation::Nothing),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Of the hosts that reach each other and send notifications, the one with the lowest id reports that there is no leader.
-    fn leaderless(&self, status: &ClusterStatus) -> Seen {
-        let answers = |member: &&Member| member.state != Some(MemberState::Down);
-        let answering: Vec<&Member> = status.members.iter().filter(answers).collect();
+    fn leaderless(&self, status: &ClusterStatus) -> Observation {
+        let responses = |member: &&Member| member.state != Some(MemberState::Down);
+        let answering: Vec<&Member> = status.members.iter().filter(responses).collect();
         let is_earlier = |member: &&Member| member.id < status.node.id && self.outage.is_notifying(&member.name);
         let node = &status.node.name;
         let (reached, members) = (answering.len(), status.members.len());
@@ -350,6 +354,6 @@ impl<'c> Notifier<'c> {
         } else {
             format!("the cluster has no leader: writes fail; {node} reaches {reached} of {members} members")
         };
-        Seen::Outage { node: node.clone(), text, is_reported_elsewhere: answering.iter().any(is_earlier) }
+        Observation::Outage { node: node.clone(), text, is_reported_elsewhere: answering.iter().any(is_earlier) }
     }
 }

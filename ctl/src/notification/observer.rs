@@ -1,6 +1,6 @@
 //! Decides when a problem has lasted for long enough, or has ended for good. Knows nothing about other hosts or messages.
 
-use super::message::{Begun, Item};
+use super::message::{NewProblem, ProblemEntry};
 use konsul_api::{
     number::to_u64,
     problems::{Problem, ProblemKind, Problems, Severity},
@@ -11,88 +11,88 @@ use std::{
 };
 
 /// How long a problem must be absent before its end is announced, if the time for its beginning is not shorter.
-const ABSENT: Duration = Duration::from_secs(60);
+const RESOLVE_DELAY: Duration = Duration::from_secs(60);
 
 /// How long a problem with backups must last, if the time for other problems is not shorter. No restart causes one.
-const BACKUP_AFTER: Duration = Duration::from_secs(30);
+const BACKUP_ALERT_DELAY: Duration = Duration::from_secs(30);
 
 /// How long changes must last before they are announced.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Patience {
+pub(super) struct AlertDelays {
     /// How long a problem must last.
-    pub(super) after: Duration,
+    pub(super) duration_min: Duration,
     /// How much longer this host waits, so that another one can announce the change first.
-    pub(super) later: Duration,
+    pub(super) follower_delay: Duration,
 }
 
 /// What was seen and not announced yet.
 #[derive(Debug, Default)]
 pub(super) struct Observer {
     /// By the id of a problem, and for at least this severity.
-    seen: BTreeMap<(String, Severity), Seen>,
+    pending: BTreeMap<(String, Severity), PendingProblem>,
     /// Since when each announced problem has been absent.
-    absent: BTreeMap<String, Instant>,
-    last: Option<Instant>,
+    absent_since: BTreeMap<String, Instant>,
+    last_poll: Option<Instant>,
 }
 
 /// A problem that exists, or did a while ago.
 #[derive(Debug)]
-struct Seen {
+struct PendingProblem {
     /// How long the problem has existed, without the time for which it was absent in between. So a service that fails for more than half of
     /// the time is announced, too.
-    lasts: Duration,
+    active_time: Duration,
     /// Since when it has existed without a break; `None`: it is absent.
     since: Option<Instant>,
 }
 
-impl Seen {
+impl PendingProblem {
     /// Adds the time since the last poll, during which the problem was as it was then.
-    fn pass(&mut self, elapsed: Duration, max: Duration) {
-        self.lasts = match self.since {
-            Some(_) => self.lasts.saturating_add(elapsed).min(max),
-            None => self.lasts.saturating_sub(elapsed),
+    fn advance(&mut self, elapsed: Duration, max: Duration) {
+        self.active_time = match self.since {
+            Some(_) => self.active_time.saturating_add(elapsed).min(max),
+            None => self.active_time.saturating_sub(elapsed),
         };
     }
 }
 
 /// The changes to announce.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Due<'p> {
+pub(super) struct DueChanges<'p> {
     /// The problems that have begun, or have become worse.
-    pub(super) failed: Vec<Begun<'p>>,
+    pub(super) failed: Vec<NewProblem<'p>>,
     /// The ids of problems that have ended, each with the time since then.
     pub(super) ended: Vec<(String, Duration)>,
 }
 
 impl Observer {
     /// Compares the present problems with those that were announced.
-    pub(super) fn look<'p>(
+    pub(super) fn observe<'p>(
         &mut self,
         found: &'p Problems,
-        announced: &BTreeMap<String, Item>,
+        announced: &BTreeMap<String, ProblemEntry>,
         now: Instant,
-        Patience { after, later }: Patience,
-    ) -> Due<'p> {
-        let elapsed = self.last.replace(now).map_or(Duration::ZERO, |last| now.duration_since(last));
-        let lasts_min = after + later;
+        AlertDelays { duration_min, follower_delay }: AlertDelays,
+    ) -> DueChanges<'p> {
+        let elapsed = self.last_poll.replace(now).map_or(Duration::ZERO, |last| now.duration_since(last));
+        let lasts_min = duration_min + follower_delay;
         let present: BTreeMap<&str, &Problem> =
             found.problems.iter().map(|problem| (problem.id.as_str(), problem)).collect();
         // If the response is cut off, a missing problem may still exist.
         let is_complete = found.count <= to_u64(found.problems.len());
-        self.seen.retain(|(id, severity), seen| {
-            seen.pass(elapsed, lasts_min);
+        self.pending.retain(|(id, severity), seen| {
+            seen.advance(elapsed, lasts_min);
             // The worst severity is the lowest one.
             let exists = present.get(id.as_str()).map_or(!is_complete, |problem| problem.severity <= *severity);
             seen.since = if exists { seen.since.or(Some(now)) } else { None };
-            exists || !seen.lasts.is_zero()
+            exists || !seen.active_time.is_zero()
         });
-        self.absent.retain(|id, _| announced.contains_key(id) && !present.contains_key(id.as_str()));
-        let mut due = Due { failed: Vec::new(), ended: Vec::new() };
+        self.absent_since.retain(|id, _| announced.contains_key(id) && !present.contains_key(id.as_str()));
+        let mut due = DueChanges { failed: Vec::new(), ended: Vec::new() };
         for problem in present.values() {
             for severity in [Severity::Warning, Severity::Critical] {
                 if problem.severity <= severity {
-                    let new = || Seen { lasts: Duration::ZERO, since: Some(now) };
-                    self.seen.entry((problem.id.clone(), severity)).or_insert_with(new);
+                    let new = || PendingProblem { active_time: Duration::ZERO, since: Some(now) };
+                    self.pending.entry((problem.id.clone(), severity)).or_insert_with(new);
                 }
             }
             let severity = match announced.get(&problem.id) {
@@ -100,23 +100,26 @@ impl Observer {
                 Some(_) => problem.severity,
                 None => Severity::Warning,
             };
-            let seen = &self.seen[&(problem.id.clone(), severity)];
-            let lasts_min =
-                if problem.kind == ProblemKind::Backup { lasts_min.min(BACKUP_AFTER + later) } else { lasts_min };
+            let seen = &self.pending[&(problem.id.clone(), severity)];
+            let lasts_min = if problem.kind == ProblemKind::Backup {
+                lasts_min.min(BACKUP_ALERT_DELAY + follower_delay)
+            } else {
+                lasts_min
+            };
             // The services of a dead host are part of the message about the host.
-            if seen.lasts >= lasts_min && problem.explanation.explained_by.is_none() {
-                let comes_and_goes = seen.since.is_none_or(|since| now.duration_since(since) < lasts_min);
-                due.failed.push(Begun { problem, comes_and_goes });
+            if seen.active_time >= lasts_min && problem.explanation.explained_by.is_none() {
+                let is_flapping = seen.since.is_none_or(|since| now.duration_since(since) < lasts_min);
+                due.failed.push(NewProblem { problem, is_flapping });
             }
         }
         due.failed.sort_by_key(|begun| begun.problem.severity);
         // Without a report of the leader, a member that answers looks healthy.
         let is_known = is_complete && found.unknown.is_empty();
         for (id, item) in announced.iter().filter(|(id, _)| is_known && !present.contains_key(id.as_str())) {
-            let since = *self.absent.entry(id.clone()).or_insert(now);
-            let absent_min = if item.comes_and_goes { after * 2 } else { after.min(ABSENT) };
+            let since = *self.absent_since.entry(id.clone()).or_insert(now);
+            let absent_min = if item.comes_and_goes { duration_min * 2 } else { duration_min.min(RESOLVE_DELAY) };
             let ago = now.duration_since(since);
-            if ago >= absent_min + later {
+            if ago >= absent_min + follower_delay {
                 due.ended.push((id.clone(), ago));
             }
         }
@@ -129,7 +132,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    const PATIENCE: Patience = Patience { after: Duration::from_secs(300), later: Duration::ZERO };
+    const DELAYS: AlertDelays = AlertDelays { duration_min: Duration::from_secs(300), follower_delay: Duration::ZERO };
 
     fn problems(ids: &[&str]) -> Problems {
         let problem = |id: &&str| {
@@ -143,42 +146,42 @@ mod tests {
             .expect("problems")
     }
 
-    fn announced(found: &Problems, comes_and_goes: bool) -> BTreeMap<String, Item> {
-        let item = |problem| Item::of(&Begun { problem, comes_and_goes });
+    fn announced(found: &Problems, is_flapping: bool) -> BTreeMap<String, ProblemEntry> {
+        let item = |problem| ProblemEntry::of(&NewProblem { problem, is_flapping });
         found.problems.iter().map(|problem| (problem.id.clone(), item(problem))).collect()
     }
 
     /// Looks at these problems after this number of seconds. Returns the ids of what has failed and ended.
-    fn look(
+    fn observe(
         observer: &mut Observer,
         began: Instant,
         (at_s, ids): (u64, &[&str]),
-        known: &BTreeMap<String, Item>,
+        known: &BTreeMap<String, ProblemEntry>,
     ) -> [Vec<String>; 2] {
         let found = problems(ids);
-        let due = observer.look(&found, known, began + Duration::from_secs(at_s), PATIENCE);
+        let due = observer.observe(&found, known, began + Duration::from_secs(at_s), DELAYS);
         [
             due.failed.iter().map(|begun| begun.problem.id.clone()).collect(),
             due.ended.into_iter().map(|(id, _)| id).collect(),
         ]
     }
 
-    const NOTHING: [Vec<String>; 2] = [vec![], vec![]];
+    const NO_CHANGES: [Vec<String>; 2] = [vec![], vec![]];
 
     #[test]
-    fn a_problem_is_announced_after_it_has_lasted_and_once() {
+    fn a_problem_is_announced_once_after_the_delay() {
         let (mut observer, began) = (Observer::default(), Instant::now());
         let mut look = |at_s, ids: &[&str], known: &[&str]| {
-            look(&mut observer, began, (at_s, ids), &announced(&problems(known), false))
+            observe(&mut observer, began, (at_s, ids), &announced(&problems(known), false))
         };
-        assert_eq!(look(0, &["web"], &[]), NOTHING);
-        assert_eq!(look(299, &["web"], &[]), NOTHING);
+        assert_eq!(look(0, &["web"], &[]), NO_CHANGES);
+        assert_eq!(look(299, &["web"], &[]), NO_CHANGES);
         assert_eq!(look(300, &["web"], &[]), [vec!["web".to_owned()], vec![]]);
-        assert_eq!(look(305, &["web"], &["web"]), NOTHING);
+        assert_eq!(look(305, &["web"], &["web"]), NO_CHANGES);
         // A restart is over before it is announced.
-        assert_eq!(look(310, &["web", "n2"], &["web"]), NOTHING);
-        assert_eq!(look(340, &["web"], &["web"]), NOTHING);
-        assert_eq!(look(620, &["web", "n2"], &["web"]), NOTHING);
+        assert_eq!(look(310, &["web", "n2"], &["web"]), NO_CHANGES);
+        assert_eq!(look(340, &["web"], &["web"]), NO_CHANGES);
+        assert_eq!(look(620, &["web", "n2"], &["web"]), NO_CHANGES);
     }
 
     #[test]
@@ -187,7 +190,7 @@ mod tests {
         let mut found = problems(&["backup-saved/n1"]);
         found.problems[0].kind = ProblemKind::Backup;
         let mut look =
-            |at_s| observer.look(&found, &BTreeMap::new(), began + Duration::from_secs(at_s), PATIENCE).failed.len();
+            |at_s| observer.observe(&found, &BTreeMap::new(), began + Duration::from_secs(at_s), DELAYS).failed.len();
         assert_eq!([look(0), look(29), look(30)], [0, 0, 1]);
     }
 
@@ -201,7 +204,7 @@ mod tests {
                 found
             };
             let (found, known) = (of(now), announced(&of(known), false));
-            let due = observer.look(&found, &known, began + Duration::from_secs(at_s), PATIENCE);
+            let due = observer.observe(&found, &known, began + Duration::from_secs(at_s), DELAYS);
             assert!(due.ended.is_empty());
             !due.failed.is_empty()
         };
@@ -216,24 +219,24 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_announced_after_a_minute_and_not_while_the_problem_comes_and_goes() {
+    fn a_resolution_is_announced_after_a_minute_without_flapping() {
         let (mut observer, began) = (Observer::default(), Instant::now());
         let known = announced(&problems(&["web"]), false);
-        let mut look = |at_s, ids: &[&str]| look(&mut observer, began, (at_s, ids), &known);
-        assert_eq!(look(0, &[]), NOTHING);
-        assert_eq!(look(30, &["web"]), NOTHING);
-        assert_eq!(look(70, &[]), NOTHING);
-        assert_eq!(look(129, &[]), NOTHING);
+        let mut look = |at_s, ids: &[&str]| observe(&mut observer, began, (at_s, ids), &known);
+        assert_eq!(look(0, &[]), NO_CHANGES);
+        assert_eq!(look(30, &["web"]), NO_CHANGES);
+        assert_eq!(look(70, &[]), NO_CHANGES);
+        assert_eq!(look(129, &[]), NO_CHANGES);
         assert_eq!(look(130, &[]), [vec![], vec!["web".to_owned()]]);
     }
 
     #[test]
-    fn nothing_ends_while_the_leader_does_not_report() {
+    fn no_problem_is_resolved_while_the_leader_does_not_report() {
         let (mut observer, began) = (Observer::default(), Instant::now());
         let known = announced(&problems(&["member/n2"]), false);
         let found = Problems { unknown: vec!["no report".to_owned()], ..problems(&[]) };
         for at_s in [0, 600] {
-            assert_eq!(observer.look(&found, &known, began + Duration::from_secs(at_s), PATIENCE).ended, []);
+            assert_eq!(observer.observe(&found, &known, began + Duration::from_secs(at_s), DELAYS).ended, []);
         }
     }
 
@@ -243,7 +246,7 @@ mod tests {
         let mut look = |at_s, explained_by: Option<&str>| {
             let mut found = problems(&["web"]);
             found.problems[0].explanation.explained_by = explained_by.map(str::to_owned);
-            observer.look(&found, &BTreeMap::new(), began + Duration::from_secs(at_s), PATIENCE).failed.len()
+            observer.observe(&found, &BTreeMap::new(), began + Duration::from_secs(at_s), DELAYS).failed.len()
         };
         assert_eq!([look(0, Some("host/a")), look(400, Some("host/a")), look(405, None)], [0, 0, 1]);
     }
@@ -255,18 +258,18 @@ mod tests {
         let mut messages = Vec::new();
         for at_s in (0..8 * 3_600).step_by(5) {
             let found = problems(if at_s % 300 < 240 { &["web"] } else { &[] });
-            let due = observer.look(&found, &known, began + Duration::from_secs(at_s), PATIENCE);
+            let due = observer.observe(&found, &known, began + Duration::from_secs(at_s), DELAYS);
             assert_eq!(due.ended, []);
             for begun in &due.failed {
-                assert!(begun.comes_and_goes);
+                assert!(begun.is_flapping);
                 messages.push(at_s);
-                known.insert(begun.problem.id.clone(), Item::of(begun));
+                known.insert(begun.problem.id.clone(), ProblemEntry::of(begun));
             }
         }
         assert_eq!(messages, [420], "after four minutes, one without the problem, and two more");
-        let mut look = |at_s: u64, ids: &[&str]| look(&mut observer, began, (8 * 3_600 + at_s, ids), &known);
-        assert_eq!(look(0, &[]), NOTHING);
-        assert_eq!(look(539, &[]), NOTHING, "it was absent for a minute before");
+        let mut look = |at_s: u64, ids: &[&str]| observe(&mut observer, began, (8 * 3_600 + at_s, ids), &known);
+        assert_eq!(look(0, &[]), NO_CHANGES);
+        assert_eq!(look(539, &[]), NO_CHANGES, "it was absent for a minute before");
         assert_eq!(look(540, &[]), [vec![], vec!["web".to_owned()]]);
     }
 }

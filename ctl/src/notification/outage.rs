@@ -1,25 +1,25 @@
 //! An outage of the cluster, as this host sees it. The hosts cannot keep a common record then.
 
-use super::message::Item;
-use crate::{file::WholeFile, server::host_name};
+use super::message::ProblemEntry;
+use crate::{file::AtomicFile, server::host_name};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, env, fs, path::PathBuf, time::Duration};
 
 /// An outage is announced after this time, if the time for other problems is not shorter.
-const AFTER: Duration = Duration::from_secs(60);
+const ALERT_DELAY: Duration = Duration::from_secs(60);
 /// An outage is over when the server has worked for this time, if the time for other problems is not shorter. With no such time, a server
 /// that fails every few seconds would begin a new outage each time.
-const WORKS_MIN: Duration = Duration::from_secs(15);
+const RECOVERY_PERIOD: Duration = Duration::from_secs(15);
 /// After fewer starts, an operator may have restarted the server.
-const STARTS_MIN: u32 = 4;
+const RESTART_LOOP_STARTS: u32 = 4;
 /// A start after a longer time has another reason than the one before.
-const STARTS_GAP_MAX: Duration = Duration::from_secs(60);
+const RESTART_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// What the service still knows after its restart. Times are those of [`uptime`].
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct Known {
+struct PersistedState {
     /// The name of the cluster when the node last reached it; empty: it never did.
     cluster: String,
     /// The name of the node at that time.
@@ -27,27 +27,27 @@ struct Known {
     /// The nodes whose hosts sent notifications at that time; empty: unknown.
     notifying: BTreeSet<String>,
     /// The outage, from its announcement to its end.
-    announced: Option<Item>,
+    announced: Option<ProblemEntry>,
     /// The boot of this host to which the times belong.
     boot: String,
     /// The beginning of the outage.
     since: Option<Duration>,
     /// The last starts of this service, if the server has not worked for a while since the first of them.
-    starts: Option<Starts>,
+    starts: Option<RecentStarts>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Starts {
+struct RecentStarts {
     first: Duration,
     last: Duration,
     count: u32,
 }
 
 pub(super) struct Outage {
-    known: Known,
+    persisted: PersistedState,
     /// Since when the server has worked without a break.
-    works_since: Option<Duration>,
-    /// Contains `known`. `None`: there is no directory for it.
+    healthy_since: Option<Duration>,
+    /// Contains `persisted`. `None`: there is no directory for it.
     file: Option<PathBuf>,
 }
 
@@ -63,101 +63,108 @@ impl Outage {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         // systemd sets this variable for a unit with a directory of its own.
         let file = env::var_os("STATE_DIRECTORY").map(|dir| PathBuf::from(dir).join("outage"));
-        Self::kept_in(file, boot.trim())
+        Self::from_file(file, boot.trim())
     }
 
-    fn kept_in(file: Option<PathBuf>, boot: &str) -> Self {
+    fn from_file(file: Option<PathBuf>, boot: &str) -> Self {
         let text = file.as_ref().and_then(|file| fs::read(file).ok()).unwrap_or_default();
         // Without the file, an outage is announced again.
-        let mut known: Known = serde_json::from_slice(&text).unwrap_or_default();
-        if known.boot != boot {
-            known = Known { boot: boot.to_owned(), since: None, starts: None, ..known };
+        let mut persisted: PersistedState = serde_json::from_slice(&text).unwrap_or_default();
+        if persisted.boot != boot {
+            persisted = PersistedState { boot: boot.to_owned(), since: None, starts: None, ..persisted };
         }
-        Self { known, works_since: None, file }
+        Self { persisted, healthy_since: None, file }
     }
 
     /// Returns the name of the cluster; empty: it is unknown.
     pub(super) fn cluster(&self) -> &str {
-        &self.known.cluster
+        &self.persisted.cluster
     }
 
     /// Returns the name of the node, or that of this host if the node has never reached its cluster.
     pub(super) fn node(&self) -> String {
-        if self.known.node.is_empty() { host_name() } else { self.known.node.clone() }
+        if self.persisted.node.is_empty() { host_name() } else { self.persisted.node.clone() }
     }
 
     /// Returns whether the host of this node sends notifications, as far as this host knows.
     pub(super) fn is_notifying(&self, node: &str) -> bool {
-        self.known.notifying.is_empty() || self.known.notifying.contains(node)
+        self.persisted.notifying.is_empty() || self.persisted.notifying.contains(node)
     }
 
     /// Records which nodes have hosts that send notifications.
     pub(super) fn set_notifying(&mut self, nodes: BTreeSet<String>) -> anyhow::Result<()> {
-        if self.known.notifying == nodes {
+        if self.persisted.notifying == nodes {
             return Ok(());
         }
-        self.known.notifying = nodes;
+        self.persisted.notifying = nodes;
         self.save()
     }
 
     /// Records that this service starts. systemd restarts it whenever it restarts the server. Returns whether it is time to announce that
     /// this happens again and again.
     pub(super) fn is_restart_loop(&mut self, now: Duration, after: Duration) -> anyhow::Result<bool> {
-        let earlier = self.known.starts.take().filter(|starts| now.saturating_sub(starts.last) <= STARTS_GAP_MAX);
+        let earlier =
+            self.persisted.starts.take().filter(|starts| now.saturating_sub(starts.last) <= RESTART_INTERVAL_MAX);
         let (first, count) = earlier.map_or((now, 1), |starts| (starts.first, starts.count.saturating_add(1)));
-        self.known.starts = Some(Starts { first, last: now, count });
+        self.persisted.starts = Some(RecentStarts { first, last: now, count });
         self.save()?;
-        let is_loop = count >= STARTS_MIN && now.saturating_sub(first) >= after.min(AFTER);
-        Ok(is_loop && self.known.announced.is_none())
+        let is_loop = count >= RESTART_LOOP_STARTS && now.saturating_sub(first) >= after.min(ALERT_DELAY);
+        Ok(is_loop && self.persisted.announced.is_none())
     }
 
     /// Records that there is an outage. Returns whether it is time to announce it.
     pub(super) fn is_due(&mut self, now: Duration, after: Duration) -> anyhow::Result<bool> {
-        self.works_since = None;
-        if self.known.since.is_none() {
-            self.known.since = Some(now);
+        self.healthy_since = None;
+        if self.persisted.since.is_none() {
+            self.persisted.since = Some(now);
             // After an error, such as that of a full disk, the next call continues without the file.
             self.save()?;
         }
-        let lasts = now.saturating_sub(self.known.since.unwrap_or(now));
-        Ok(self.known.announced.is_none() && lasts >= after.min(AFTER))
+        let lasts = now.saturating_sub(self.persisted.since.unwrap_or(now));
+        Ok(self.persisted.announced.is_none() && lasts >= after.min(ALERT_DELAY))
     }
 
     /// Records that the server works. Returns whether it has done so for long enough to end an outage.
     pub(super) fn has_recovered(&mut self, now: Duration, after: Duration) -> bool {
-        let since = *self.works_since.get_or_insert(now);
-        now.saturating_sub(since) >= after.min(WORKS_MIN)
+        let since = *self.healthy_since.get_or_insert(now);
+        now.saturating_sub(since) >= after.min(RECOVERY_PERIOD)
     }
 
     /// Returns the outage if it was announced.
-    pub(super) fn announced(&self) -> Option<&Item> {
-        self.known.announced.as_ref()
+    pub(super) fn announced(&self) -> Option<&ProblemEntry> {
+        self.persisted.announced.as_ref()
     }
 
-    pub(super) fn announce(&mut self, item: Item) -> anyhow::Result<()> {
-        self.known.announced = Some(item);
+    pub(super) fn announce(&mut self, item: ProblemEntry) -> anyhow::Result<()> {
+        self.persisted.announced = Some(item);
         self.save()
     }
 
     /// Forgets an outage that was not announced.
     pub(super) fn forget(&mut self) -> anyhow::Result<()> {
-        if self.known.since.take().is_some() { self.save() } else { Ok(()) }
+        if self.persisted.since.take().is_some() { self.save() } else { Ok(()) }
     }
 
     /// Ends the outage, if there was one, and notes the names of the cluster and the node.
-    pub(super) fn over(&mut self, cluster: &str, node: &str) -> anyhow::Result<()> {
-        let (boot, notifying) = (self.known.boot.clone(), self.known.notifying.clone());
-        let known = Known { cluster: cluster.to_owned(), node: node.to_owned(), notifying, boot, ..Known::default() };
-        if self.known == known {
+    pub(super) fn resolve(&mut self, cluster: &str, node: &str) -> anyhow::Result<()> {
+        let (boot, notifying) = (self.persisted.boot.clone(), self.persisted.notifying.clone());
+        let known = PersistedState {
+            cluster: cluster.to_owned(),
+            node: node.to_owned(),
+            notifying,
+            boot,
+            ..PersistedState::default()
+        };
+        if self.persisted == known {
             return Ok(());
         }
-        self.known = known;
+        self.persisted = known;
         self.save()
     }
 
     fn save(&self) -> anyhow::Result<()> {
         let Some(path) = &self.file else { return Ok(()) };
-        WholeFile::save(path.clone(), &serde_json::to_vec(&self.known)?)
+        AtomicFile::save(path.clone(), &serde_json::to_vec(&self.persisted)?)
     }
 }
 
@@ -166,57 +173,57 @@ mod tests {
     use super::*;
 
     /// The time for other problems.
-    const OTHERS: Duration = Duration::from_secs(300);
+    const PROBLEM_DELAY: Duration = Duration::from_secs(300);
 
     fn at(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
 
     fn is_due(outage: &mut Outage, seconds: u64) -> bool {
-        outage.is_due(at(seconds), OTHERS).expect("write the file")
+        outage.is_due(at(seconds), PROBLEM_DELAY).expect("write the file")
     }
 
     #[test]
     fn an_outage_is_announced_once_with_its_names_also_after_a_restart_of_the_service() {
         let dir = tempfile::tempdir().expect("directory");
-        let restarted = || Outage::kept_in(Some(dir.path().join("outage")), "boot");
+        let restarted = || Outage::from_file(Some(dir.path().join("outage")), "boot");
         let mut outage = restarted();
         assert_eq!((outage.cluster(), outage.node()), ("", host_name()));
-        outage.over("dc1", "n1").expect("write the file");
+        outage.resolve("dc1", "n1").expect("write the file");
 
         let mut outage = restarted();
         assert_eq!((outage.cluster(), outage.node().as_str()), ("dc1", "n1"));
         assert!(!is_due(&mut outage, 100) && !is_due(&mut outage, 159));
         let mut outage = restarted();
         assert!(is_due(&mut outage, 160) && is_due(&mut outage, 165), "until it is announced");
-        let item = Item::new("outage/n1".to_owned(), "no answer");
+        let item = ProblemEntry::new("outage/n1".to_owned(), "no answer");
         outage.announce(item.clone()).expect("write the file");
 
         let mut outage = restarted();
         assert!(!is_due(&mut outage, 170) && !is_due(&mut outage, 300));
         assert_eq!(outage.announced(), Some(&item));
-        outage.over("dc1", "n1").expect("write the file");
+        outage.resolve("dc1", "n1").expect("write the file");
         assert_eq!(outage.announced(), None);
         assert!(!is_due(&mut outage, 400), "the next outage begins");
     }
 
     #[test]
-    fn an_outage_continues_while_the_server_works_for_moments_only() {
-        let mut outage = Outage::kept_in(None, "boot");
+    fn a_brief_recovery_does_not_end_an_outage() {
+        let mut outage = Outage::from_file(None, "boot");
         assert!(!is_due(&mut outage, 100));
-        assert!(!outage.has_recovered(at(110), OTHERS) && !outage.has_recovered(at(124), OTHERS));
+        assert!(!outage.has_recovered(at(110), PROBLEM_DELAY) && !outage.has_recovered(at(124), PROBLEM_DELAY));
         assert!(!is_due(&mut outage, 126));
-        assert!(!outage.has_recovered(at(130), OTHERS) && !outage.has_recovered(at(144), OTHERS));
+        assert!(!outage.has_recovered(at(130), PROBLEM_DELAY) && !outage.has_recovered(at(144), PROBLEM_DELAY));
         assert!(is_due(&mut outage, 160));
-        assert!(!outage.has_recovered(at(165), OTHERS) && outage.has_recovered(at(180), OTHERS));
+        assert!(!outage.has_recovered(at(165), PROBLEM_DELAY) && outage.has_recovered(at(180), PROBLEM_DELAY));
     }
 
     #[test]
     fn a_server_that_restarts_every_few_seconds_is_announced_after_a_minute() {
         let dir = tempfile::tempdir().expect("directory");
         let starts = |seconds, boot| {
-            let mut outage = Outage::kept_in(Some(dir.path().join("outage")), boot);
-            outage.is_restart_loop(at(seconds), OTHERS).expect("write the file")
+            let mut outage = Outage::from_file(Some(dir.path().join("outage")), boot);
+            outage.is_restart_loop(at(seconds), PROBLEM_DELAY).expect("write the file")
         };
         assert!((100..160).step_by(5).all(|seconds| !starts(seconds, "boot")));
         assert!(starts(160, "boot"));

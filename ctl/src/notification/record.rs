@@ -2,9 +2,9 @@
 
 use super::{
     delivery::Outcome,
-    ending::Evidence,
-    message::{Changes, Item, Message},
-    observer::Due,
+    message::{Changes, Message, ProblemEntry},
+    observer::DueChanges,
+    resolution::Evidence,
 };
 use crate::{
     client::{ApiRequest, Client},
@@ -29,14 +29,14 @@ const ANNOUNCED_MAX: usize = 300;
 /// The longest record. A value may have 512 KiB by default.
 const BYTES_MAX: usize = 400 * 1024;
 /// How often each host notes that it sends notifications, and how long it counts as one that does.
-const NOTED_MS: u64 = 24 * 3_600_000;
-const COUNTS_MS: u64 = 2 * NOTED_MS;
+const HEARTBEAT_INTERVAL_MS: u64 = 24 * 3_600_000;
+const HEARTBEAT_TTL_MS: u64 = 2 * HEARTBEAT_INTERVAL_MS;
 
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
     /// The announced problems that have not ended, by id, each in its worst announced state.
-    pub(super) announced: BTreeMap<String, Item>,
+    pub(super) announced: BTreeMap<String, ProblemEntry>,
     /// The messages that wait, the oldest first.
     queue: VecDeque<Message>,
     /// The node whose host sends the first of them.
@@ -53,12 +53,12 @@ pub(super) struct Record {
 
 /// The record, and the index of its key.
 #[derive(Debug, Default)]
-pub(super) struct Stored {
+pub(super) struct StoredRecord {
     pub(super) record: Record,
     index: u64,
 }
 
-impl Stored {
+impl StoredRecord {
     pub(super) async fn read(client: &Client) -> anyhow::Result<Self> {
         let entries: Vec<KvEntry> = client.list(Path::kv(KEY)).await?;
         let Some(entry) = entries.first() else { return Ok(Self::default()) };
@@ -76,28 +76,41 @@ impl Stored {
 
 impl Record {
     /// Adds one message about these changes. Returns whether there is something to announce.
-    pub(super) fn announce(&mut self, cluster: &ClusterSummary, due: &Due<'_>, evidence: &Evidence, time: u64) -> bool {
+    pub(super) fn announce(
+        &mut self,
+        cluster: &ClusterSummary,
+        due: &DueChanges<'_>,
+        evidence: &Evidence,
+        time: u64,
+    ) -> bool {
         let ended = |(id, ago): &(String, Duration)| {
-            let ending = Some(evidence.ending(self.announced.get(id)?)?);
+            let ending = Some(evidence.resolution(self.announced.get(id)?)?);
             let item = self.announced.remove(id)?;
-            Some(Item { until: Some(time.saturating_sub(millis(*ago))), ending, failing_checks: Vec::new(), ..item })
+            Some(ProblemEntry {
+                until: Some(time.saturating_sub(millis(*ago))),
+                ending,
+                failing_checks: Vec::new(),
+                ..item
+            })
         };
-        let ended: Vec<Item> = due.ended.iter().filter_map(ended).collect();
-        let room = ANNOUNCED_MAX.saturating_sub(self.announced.len());
-        let failed: Vec<Item> = due.failed.iter().take(room).map(Item::of).collect();
+        let ended: Vec<ProblemEntry> = due.ended.iter().filter_map(ended).collect();
+        let free_slots = ANNOUNCED_MAX.saturating_sub(self.announced.len());
+        let failed: Vec<ProblemEntry> = due.failed.iter().take(free_slots).map(ProblemEntry::of).collect();
         if failed.is_empty() && ended.is_empty() {
             return false;
         }
-        let recorded =
-            |item: &Item| Item { failing_checks: evidence.failing_checks(&item.id), ..item.without_details() };
+        let recorded = |item: &ProblemEntry| ProblemEntry {
+            failing_checks: evidence.failing_checks(&item.id),
+            ..item.without_details()
+        };
         self.announced.extend(failed.iter().map(|item| (item.id.clone(), recorded(item))));
         self.created += 1;
         // The status of the cluster needs the same permission as its id, and the notifier has read it before.
         let cluster_id = cluster.id.as_deref().unwrap_or_default();
         // A restored backup also restores the counter, so the counter alone could return the id of a message that was already sent.
         let id = format!("{cluster_id}-{time}-{}", self.created);
-        let more = due.failed.len() - failed.len();
-        self.queue.push_back(Message::new(id, time, &cluster.name, Changes { failed, ended, more }));
+        let omitted = due.failed.len() - failed.len();
+        self.queue.push_back(Message::new(id, time, &cluster.name, Changes { failed, ended, omitted }));
         while self.queue.len() > QUEUE_MAX || self.queue.len() > 1 && self.bytes() > BYTES_MAX {
             self.drop_first();
             self.dropped += 1;
@@ -110,10 +123,11 @@ impl Record {
     }
 
     /// Records that the host of this node sends notifications. Returns whether that was unknown, or long ago.
-    pub(super) fn note_notifying(&mut self, node: &str, now_ms: u64) -> bool {
-        let is_known = self.notifying.get(node).is_some_and(|noted_ms| now_ms.abs_diff(*noted_ms) < NOTED_MS);
+    pub(super) fn register_notifier(&mut self, node: &str, now_ms: u64) -> bool {
+        let is_known =
+            self.notifying.get(node).is_some_and(|noted_ms| now_ms.abs_diff(*noted_ms) < HEARTBEAT_INTERVAL_MS);
         if !is_known {
-            self.notifying.retain(|_, noted_ms| now_ms.abs_diff(*noted_ms) < COUNTS_MS);
+            self.notifying.retain(|_, noted_ms| now_ms.abs_diff(*noted_ms) < HEARTBEAT_TTL_MS);
             self.notifying.insert(node.to_owned(), now_ms);
         }
         !is_known
@@ -121,17 +135,17 @@ impl Record {
 
     /// Returns the nodes whose hosts send notifications.
     pub(super) fn notifying(&self, now_ms: u64) -> BTreeSet<String> {
-        let nodes = self.notifying.iter().filter(|(_, noted_ms)| now_ms.abs_diff(**noted_ms) < COUNTS_MS);
+        let nodes = self.notifying.iter().filter(|(_, noted_ms)| now_ms.abs_diff(**noted_ms) < HEARTBEAT_TTL_MS);
         nodes.map(|(node, _)| node.clone()).collect()
     }
 
     /// Returns the number of messages that wait.
-    pub(super) fn waiting(&self) -> usize {
+    pub(super) fn queue_len(&self) -> usize {
         self.queue.len()
     }
 
     /// Returns the message to send next.
-    pub(super) fn first(&self) -> Option<Message> {
+    pub(super) fn next_message(&self) -> Option<Message> {
         let first = self.queue.front().cloned()?;
         if self.dropped == 0 {
             return Some(first);
@@ -181,21 +195,21 @@ pub(super) struct Attempt {
 #[cfg(test)]
 pub(crate) fn text_about(found: &konsul_api::problems::Problems, now_ms: u64) -> Option<String> {
     let is_cause = |problem: &&konsul_api::problems::Problem| problem.explanation.explained_by.is_none();
-    let begun = |problem| super::message::Begun { problem, comes_and_goes: false };
+    let begun = |problem| super::message::NewProblem { problem, is_flapping: false };
     let failed = found.problems.iter().filter(is_cause).map(begun).collect();
     let mut record = Record::default();
-    record.announce(&found.cluster, &Due { failed, ended: vec![] }, &Evidence::default(), now_ms);
-    record.first().map(|message| message.text)
+    record.announce(&found.cluster, &DueChanges { failed, ended: vec![] }, &Evidence::default(), now_ms);
+    record.next_message().map(|message| message.text)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::notification::message::Begun;
+    use crate::notification::message::NewProblem;
     use konsul_api::problems::Problems;
     use serde_json::json;
 
-    fn found(ids: &[&str]) -> Problems {
+    fn problems_with(ids: &[&str]) -> Problems {
         let problem = |id: &&str| {
             json!({ "id": id, "kind": "service", "severity": "critical", "name": id, "hosts": ["h"], "count": 1, "total": 1,
                     "output": "", "since": null, "text": format!("{id} fails"), "cause": "more" })
@@ -207,18 +221,18 @@ mod tests {
             .expect("problems")
     }
 
-    fn begun(found: &Problems) -> Vec<Begun<'_>> {
-        found.problems.iter().map(|problem| Begun { problem, comes_and_goes: false }).collect()
+    fn new_problems(found: &Problems) -> Vec<NewProblem<'_>> {
+        found.problems.iter().map(|problem| NewProblem { problem, is_flapping: false }).collect()
     }
 
     fn announce(record: &mut Record, failed: &[&str], ended: &[&str]) -> bool {
-        let found = found(failed);
+        let found = problems_with(failed);
         let ended = ended.iter().map(|id| ((*id).to_owned(), Duration::ZERO)).collect();
-        record.announce(&found.cluster, &Due { failed: begun(&found), ended }, &Evidence::default(), 7)
+        record.announce(&found.cluster, &DueChanges { failed: new_problems(&found), ended }, &Evidence::default(), 7)
     }
 
     #[test]
-    fn one_message_describes_all_changes_of_a_moment() {
+    fn simultaneous_changes_share_one_message() {
         let mut record = Record::default();
         announce(&mut record, &["web", "db"], &[]);
         announce(&mut record, &["n2"], &["web"]);
@@ -232,10 +246,15 @@ mod tests {
     #[test]
     fn a_message_after_a_restore_has_a_new_id() {
         let first_id = |time| {
-            let found = found(&["web"]);
+            let found = problems_with(&["web"]);
             let mut record = Record::default();
-            record.announce(&found.cluster, &Due { failed: begun(&found), ended: vec![] }, &Evidence::default(), time);
-            record.first().expect("a message").id
+            record.announce(
+                &found.cluster,
+                &DueChanges { failed: new_problems(&found), ended: vec![] },
+                &Evidence::default(),
+                time,
+            );
+            record.next_message().expect("a message").id
         };
         assert_eq!([first_id(7), first_id(8)], ["c-7-1", "c-8-1"]);
     }
@@ -247,13 +266,13 @@ mod tests {
             announce(&mut record, &[&format!("s{n}")], &[]);
         }
         assert_eq!((record.queue.len(), record.queue[0].failed[0].id.as_str()), (QUEUE_MAX, "s3"));
-        let first = record.first().expect("a message").text;
+        let first = record.next_message().expect("a message").text;
         assert!(first.ends_with("did not accept: 3") && first.contains("s3 fails"), "{first}");
         record.remove_first(Outcome::Refused);
-        let second = record.first().expect("a message").text;
+        let second = record.next_message().expect("a message").text;
         assert!(second.ends_with("did not accept: 4") && second.contains("s4 fails"), "{second}");
         record.remove_first(Outcome::Accepted);
-        assert_eq!(record.first().expect("a message").text, "dc1: critical: s5 fails: more");
+        assert_eq!(record.next_message().expect("a message").text, "dc1: critical: s5 fails: more");
     }
 
     #[test]
@@ -276,6 +295,6 @@ mod tests {
             "time":7,"text":"t","failed":[],"ended":[]}],"sender":"n1","created":1,"dropped":0}"#;
         let record: Record = serde_json::from_str(old).expect("a record");
         assert_eq!((record.announced["web"].text.as_str(), record.sender.as_deref()), ("web fails", Some("n1")));
-        assert!(record.clone().note_notifying("n1", NOTED_MS));
+        assert!(record.clone().register_notifier("n1", HEARTBEAT_INTERVAL_MS));
     }
 }

@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use std::time::Duration;
 
 /// As most alerts for the same problems.
-const AFTER_USUAL: Duration = Duration::from_secs(300);
+const DEFAULT_ALERT_DELAY: Duration = Duration::from_secs(300);
 
 /// The body that a webhook expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,16 +30,16 @@ pub(super) enum Receiver {
 }
 
 pub(crate) struct Settings {
-    pub(super) to: Receiver,
+    pub(super) receiver: Receiver,
     pub(super) format: Format,
-    pub(super) after: Duration,
+    pub(super) alert_delay: Duration,
     /// Lets two processes compare their settings.
     pub(super) checksum: String,
 }
 
 impl Settings {
     /// Returns `None` if there is no receiver.
-    pub(crate) fn of(conf: &BackupConf) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn from_conf(conf: &BackupConf) -> anyhow::Result<Option<Self>> {
         let value = |name: &str| conf.value(name).filter(|value| !value.is_empty());
         let Some(to) = value(TO) else { return Ok(None) };
         let format = match value(FORMAT) {
@@ -49,15 +49,16 @@ impl Settings {
             Some("text") => Format::Text,
             Some(other) => return Err(usage(format!("{FORMAT}={other} is not json, chat, teams or text"))),
         };
-        let after = value(AFTER).map(duration::parse).transpose();
-        let after = after.map_err(|error| usage(format!("{AFTER}: {error}")))?.unwrap_or(AFTER_USUAL);
-        let checksum = hex(&Sha256::digest(format!("{to} {format:?} {after:?}")));
-        Ok(Some(Self { to: Receiver::of(to)?, format, after, checksum }))
+        let alert_delay = value(AFTER).map(duration::parse).transpose();
+        let alert_delay =
+            alert_delay.map_err(|error| usage(format!("{AFTER}: {error}")))?.unwrap_or(DEFAULT_ALERT_DELAY);
+        let checksum = hex(&Sha256::digest(format!("{to} {format:?} {alert_delay:?}")));
+        Ok(Some(Self { receiver: Receiver::parse(to)?, format, alert_delay, checksum }))
     }
 }
 
 impl Receiver {
-    pub(crate) fn of(text: &str) -> anyhow::Result<Self> {
+    pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
         let wrong = |why: &str| usage(format!("{TO} {why}"));
         if let Some(to) = text.strip_prefix("mailto:") {
             // sendmail would take the parts that a mailto: link may also have, such as ?subject=, for the name of the mailbox.
@@ -87,7 +88,7 @@ mod tests {
     use super::*;
 
     fn read(file: &str) -> Result<Option<Settings>, String> {
-        Settings::of(&BackupConf::parse(file.as_bytes())).map_err(|error| error.to_string())
+        Settings::from_conf(&BackupConf::parse(file.as_bytes())).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -95,13 +96,13 @@ mod tests {
         assert!(read("#KONSUL_NOTIFY_TO=https://x\n").expect("settings").is_none());
         let file = "KONSUL_BACKUP_TO=/b\nKONSUL_NOTIFY_TO=\"https://hooks.example.net/s/abc?d=e\"\nKONSUL_NOTIFY_FORMAT=chat\n";
         let settings = read(file).expect("settings").expect("a receiver");
-        let Receiver::Webhook(uri) = settings.to else { panic!("a webhook") };
+        let Receiver::Webhook(uri) = settings.receiver else { panic!("a webhook") };
         assert_eq!((uri.to_string().as_str(), settings.format), ("https://hooks.example.net/s/abc?d=e", Format::Chat));
-        assert_eq!(settings.after, AFTER_USUAL);
+        assert_eq!(settings.alert_delay, DEFAULT_ALERT_DELAY);
         let mail = read("KONSUL_NOTIFY_TO=mailto:ops@example.net\nKONSUL_NOTIFY_AFTER=90s").expect("settings");
         let mail = mail.expect("a receiver");
-        assert!(matches!(mail.to, Receiver::Mail(to) if to == "ops@example.net"));
-        assert_eq!(mail.after, Duration::from_secs(90));
+        assert!(matches!(mail.receiver, Receiver::Mail(to) if to == "ops@example.net"));
+        assert_eq!(mail.alert_delay, Duration::from_secs(90));
     }
 
     #[test]

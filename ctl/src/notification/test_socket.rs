@@ -22,8 +22,8 @@ const DIRECTORY: &str = "/run/konsul-notify";
 const NAME: &str = "test.sock";
 const LINE_BYTES_MAX: u64 = 64 << 10;
 /// Timeout for a request, and for the socket of a service that has just been started.
-const WAIT: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(100);
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Serialize, Deserialize)]
 struct Request {
@@ -33,7 +33,7 @@ struct Request {
 }
 
 /// The response of the receiver, or the reason of the failure.
-type Answer = Result<String, String>;
+type TestResponse = Result<String, String>;
 
 /// Returns the directory that systemd has created for this service.
 fn own_directory() -> Option<PathBuf> {
@@ -52,29 +52,29 @@ pub(super) async fn serve(listener: Option<UnixListener>, settings: &Settings) -
     let Some(listener) = listener else { return std::future::pending().await };
     loop {
         // The client reports a broken connection.
-        if answer(&listener, settings).await.is_err() {
-            sleep(PAUSE).await;
+        if handle_request(&listener, settings).await.is_err() {
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
-async fn answer(listener: &UnixListener, settings: &Settings) -> anyhow::Result<()> {
+async fn handle_request(listener: &UnixListener, settings: &Settings) -> anyhow::Result<()> {
     let (mut stream, _) = listener.accept().await?;
-    let request: Request = timeout(WAIT, receive(&mut stream)).await??;
-    let answer: Answer = if request.settings == settings.checksum {
+    let request: Request = timeout(SOCKET_TIMEOUT, receive(&mut stream)).await??;
+    let response: TestResponse = if request.settings == settings.checksum {
         settings.send(&Message::test(&request.cluster, now_ms())).await.map_err(|error| format!("{error:#}"))
     } else {
         Err(format!("the service has other settings than {FILE}; run: systemctl restart konsul-notify"))
     };
-    send(&mut stream, &answer).await
+    send(&mut stream, &response).await
 }
 
 /// Lets the service send a test message, and returns the response of the receiver. `None`: this host has no such service.
-pub(super) async fn ask(cluster: &str, settings: &Settings) -> anyhow::Result<Option<String>> {
+pub(super) async fn request_test(cluster: &str, settings: &Settings) -> anyhow::Result<Option<String>> {
     let Some(mut stream) = connect().await? else { return Ok(None) };
     send(&mut stream, &Request { cluster: cluster.to_owned(), settings: settings.checksum.clone() }).await?;
-    let answer: Answer = receive(&mut stream).await.context("konsul-notify.service did not answer")?;
-    answer.map(Some).map_err(|error| anyhow!(error))
+    let response: TestResponse = receive(&mut stream).await.context("konsul-notify.service did not answer")?;
+    response.map(Some).map_err(|error| anyhow!(error))
 }
 
 async fn connect() -> anyhow::Result<Option<UnixStream>> {
@@ -82,7 +82,7 @@ async fn connect() -> anyhow::Result<Option<UnixStream>> {
     let paths: Vec<PathBuf> = paths.collect();
     let is_expected = Path::new("/run/systemd/system").is_dir()
         && ["/lib", "/usr/lib"].iter().any(|lib| Path::new(lib).join("systemd/system/konsul-notify.service").exists());
-    let end = Instant::now() + WAIT;
+    let end = Instant::now() + SOCKET_TIMEOUT;
     loop {
         for path in &paths {
             match UnixStream::connect(path).await {
@@ -99,7 +99,7 @@ async fn connect() -> anyhow::Result<Option<UnixStream>> {
         if Instant::now() >= end {
             return Err(unmet("konsul-notify.service does not answer; run: systemctl restart konsul-notify"));
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 

@@ -20,8 +20,8 @@ fn bench(server: &Server, args: &[&str]) -> Value {
     serde_json::from_str(&stdout(&output)).expect("json")
 }
 
-fn seen(server: &Server, word: &str) -> usize {
-    server.with(|s| s.seen.iter().filter(|r| r.contains(word)).count())
+fn count_requests(server: &Server, word: &str) -> usize {
+    server.with(|s| s.requests.iter().filter(|r| r.contains(word)).count())
 }
 
 #[test]
@@ -33,7 +33,7 @@ fn the_requested_number_of_operations_is_done_and_reported() {
         (&report["op"], &report["ops"], &report["errors"]),
         (&"put".into(), &100.into(), &serde_json::json!({}))
     );
-    assert_eq!(seen(&server, "PUT /v1/kv/bench/"), 100);
+    assert_eq!(count_requests(&server, "PUT /v1/kv/bench/"), 100);
     assert!(server.with(|s| !s.entries.is_empty() && s.entries.values().all(|e| e.value.len() == 100)));
     let at = |name: &str| report[name].as_u64().expect(name);
     assert!(at("p50_us") > 0 && at("p50_us") <= at("p90_us") && at("p90_us") <= at("p99_us"), "{report}");
@@ -61,7 +61,7 @@ fn a_run_removes_its_own_keys_and_no_others() {
 }
 
 #[test]
-fn no_more_operations_begin_in_a_second_than_was_allowed() {
+fn the_rate_limit_is_respected() {
     let server = Server::start();
     let args = ["put", "--clients", "2", "--rate", "20", "--requests", "10", "--warmup", "0s"];
     let report = bench(&server, &args);
@@ -75,7 +75,7 @@ fn no_more_operations_begin_in_a_second_than_was_allowed() {
 }
 
 #[test]
-fn reads_load_the_missing_keys_and_ask_in_the_mode_given() {
+fn reads_load_missing_keys_and_use_the_given_consistency() {
     let server = Server::start();
     let common = ["--clients", "2", "--requests", "50", "--warmup", "0s", "--keys", "200", "--keep"];
     let report = bench(&server, &[&["get", "--mode", "stale"], &common[..]].concat());
@@ -83,15 +83,15 @@ fn reads_load_the_missing_keys_and_ask_in_the_mode_given() {
         (&report["ops"], &report["mode"], &report["errors"]),
         (&50.into(), &"stale".into(), &serde_json::json!({}))
     );
-    assert_eq!((seen(&server, "PUT /v1/txn"), seen(&server, "?stale")), (4, 50));
+    assert_eq!((count_requests(&server, "PUT /v1/txn"), count_requests(&server, "?stale")), (4, 50));
     let report = bench(&server, &[&["mixed", "--mode", "strong", "--write-percent", "50"], &common[..]].concat());
     assert_eq!(report["ops"], 50);
-    let (reads, writes) = (seen(&server, "?consistent"), seen(&server, "PUT /v1/kv/"));
+    let (reads, writes) = (count_requests(&server, "?consistent"), count_requests(&server, "PUT /v1/kv/"));
     assert!(reads + writes == 50 && reads > 5 && writes > 5, "{reads} reads, {writes} writes");
 }
 
 #[test]
-fn lost_races_are_counted_apart() {
+fn cas_conflicts_are_counted_separately() {
     let server = Server::start();
     let args = ["cas", "--clients", "8", "--requests", "400", "--warmup", "0s", "--keys", "1"];
     let report = bench(&server, &args);
@@ -109,16 +109,16 @@ fn every_watcher_is_woken_in_every_round() {
         (&report["ops"], &report["errors"], &report["watchers"]),
         (&3.into(), &serde_json::json!({}), &20.into())
     );
-    assert_eq!(seen(&server, "&wait="), 60);
+    assert_eq!(count_requests(&server, "&wait="), 60);
 }
 
 #[test]
-fn load_writes_each_key_once_in_every_way() {
+fn every_load_method_writes_each_key_once() {
     for (via, requests) in [("txn", "PUT /v1/txn"), ("batch", "PUT /v1/batch"), ("put", "PUT /v1/kv/")] {
         let server = Server::start();
         bench(&server, &["load", "--keys", "130", "--value-size", "64", "--via", via, "--clients", "2"]);
         assert_eq!(server.with(|s| (s.entries.len(), s.index)), (130, 140), "{via}");
-        assert!(seen(&server, requests) > 0, "{via}");
+        assert!(count_requests(&server, requests) > 0, "{via}");
     }
 }
 
@@ -134,7 +134,7 @@ fn failures_are_reported_by_kind_and_a_run_without_a_success_fails() {
 }
 
 #[test]
-fn the_leader_is_found_and_a_dead_server_is_passed_over() {
+fn the_leader_is_found_and_a_dead_server_is_skipped() {
     let server = Server::start();
     let servers = format!("http://127.0.0.1:1,{}", server.url());
     for how in ["--leader-only", "--spread"] {
@@ -191,7 +191,7 @@ fn the_check_asks_every_server_for_every_key_and_names_missing_ones() {
 
     let output = run(&server, dir.path(), &["bench", "check", "--acked", "acked"]);
     assert_code(&output, 0);
-    assert_eq!(seen(&server, "?consistent"), 40);
+    assert_eq!(count_requests(&server, "?consistent"), 40);
 
     let servers = format!("{},{}", server.url(), other.url());
     let args = ["--server", &servers, "--json", "bench", "check", "--acked", "acked", "--mode", "stale"];
@@ -202,7 +202,7 @@ fn the_check_asks_every_server_for_every_key_and_names_missing_ones() {
     assert_eq!(report["missing_keys"], serde_json::json!([lost]));
     let missing: Vec<&Value> = report["servers"].as_array().expect("servers").iter().map(|s| &s["missing"]).collect();
     assert_eq!(missing, [0, 1]);
-    assert_eq!((seen(&server, "?stale"), seen(&other, "?stale")), (40, 40));
+    assert_eq!((count_requests(&server, "?stale"), count_requests(&other, "?stale")), (40, 40));
 }
 
 #[test]
@@ -221,13 +221,13 @@ fn the_longest_gap_spans_the_time_without_a_leader_and_the_clients_go_on() {
     let mut bench = konsulctl(&server, dir.path());
     bench.args(["bench", "put", "--clients", "2", "--duration", "3s", "--warmup", "0s", "--json"]);
     let child = bench.stdout(Stdio::piped()).spawn().expect("run konsulctl");
-    server.until(|s| s.entries.len() > 10);
+    server.wait_until(|s| s.entries.len() > 10);
     server.with(|s| s.is_leaderless = true);
-    let (begin, seen) = (Instant::now(), server.with(|s| s.seen.len()));
-    server.until(|s| s.seen.len() > seen + 100 && begin.elapsed() > Duration::from_millis(200));
+    let (begin, seen) = (Instant::now(), server.with(|s| s.requests.len()));
+    server.wait_until(|s| s.requests.len() > seen + 100 && begin.elapsed() > Duration::from_millis(200));
     let (index, gap) = (server.with(|s| s.index), begin.elapsed());
     server.with(|s| s.is_leaderless = false);
-    server.until(|s| s.index > index);
+    server.wait_until(|s| s.index > index);
     let output = child.wait_with_output().expect("wait");
     assert_code(&output, 0);
     let report: Value = serde_json::from_str(&stdout(&output)).expect("json");

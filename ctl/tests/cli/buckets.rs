@@ -19,7 +19,7 @@ use tokio::{net::TcpListener, runtime::Runtime};
 
 /// The difference from Amazon's store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Peculiarity {
+enum Quirk {
     Nothing,
     /// Answers 501 to `If-None-Match`, as Backblaze does.
     NoConditions,
@@ -28,7 +28,7 @@ enum Peculiarity {
     /// Answers 501 to checksums of parts, as Cloudflare does. In addition, the response to the last request of an upload is lost.
     LosesUploads,
     /// Performs the first write, but answers 503.
-    LosesAnswers,
+    LosesResponses,
 }
 
 #[derive(Default)]
@@ -37,8 +37,8 @@ struct State {
     /// The parts of the only upload in progress.
     parts: BTreeMap<u32, Vec<u8>>,
     /// The received requests: method, path and query, and whether the request had a checksum.
-    seen: Vec<(String, bool)>,
-    answers_lost: u32,
+    requests: Vec<(String, bool)>,
+    responses_lost: u32,
 }
 
 /// A store with the bucket `backups`. It stops when this value is dropped.
@@ -48,16 +48,16 @@ struct Store {
     _runtime: Runtime,
 }
 
-type Answer = Response<Full<Bytes>>;
+type HttpResponse = Response<Full<Bytes>>;
 
-fn plain(status: StatusCode, body: impl Into<Bytes>) -> Answer {
-    let answer = Response::builder().status(status).header("ETag", "\"tag\"");
-    let answer = answer.header("Last-Modified", "Sun, 29 Nov 2026 20:46:44 GMT");
-    answer.body(Full::from(body.into())).expect("answer")
+fn plain(status: StatusCode, body: impl Into<Bytes>) -> HttpResponse {
+    let response = Response::builder().status(status).header("ETag", "\"tag\"");
+    let response = response.header("Last-Modified", "Sun, 29 Nov 2026 20:46:44 GMT");
+    response.body(Full::from(body.into())).expect("answer")
 }
 
 impl Store {
-    fn start(peculiarity: Peculiarity) -> Self {
+    fn start(quirk: Quirk) -> Self {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("bind");
@@ -69,7 +69,7 @@ impl Store {
                 let (stream, _) = listener.accept().await.expect("accept");
                 let shared = shared.clone();
                 tokio::spawn(async move {
-                    let service = service_fn(move |request| answer(request, shared.clone(), peculiarity));
+                    let service = service_fn(move |request| handle(request, shared.clone(), quirk));
                     // An error is ignored, because the client may close the connection at any time.
                     let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
                 });
@@ -83,28 +83,28 @@ impl Store {
     }
 }
 
-async fn answer(
+async fn handle(
     request: Request<Incoming>,
     state: Arc<Mutex<State>>,
-    peculiarity: Peculiarity,
-) -> Result<Answer, Infallible> {
+    quirk: Quirk,
+) -> Result<HttpResponse, Infallible> {
     let (head, body) = request.into_parts();
     let body = body.collect().await.expect("body").to_bytes().to_vec();
     let (path, query) = (head.uri.path().to_owned(), head.uri.query().unwrap_or("").to_owned());
     let mut state = state.lock().expect("lock");
     let has_checksum = head.headers.keys().any(|name| name.as_str().starts_with("x-amz-checksum"));
-    state.seen.push((format!("{} {path}?{query}", head.method), has_checksum));
+    state.requests.push((format!("{} {path}?{query}", head.method), has_checksum));
     let is_part = query.contains("uploads") || query.contains("uploadId");
-    let refused = match peculiarity {
-        Peculiarity::NoConditions if head.headers.contains_key("if-none-match") => Some((
+    let refused = match quirk {
+        Quirk::NoConditions if head.headers.contains_key("if-none-match") => Some((
             501,
             "<Error><Message>A header you provided implies functionality that is not implemented</Message></Error>",
         )),
-        Peculiarity::NoChecksums if has_checksum => Some((
+        Quirk::NoChecksums if has_checksum => Some((
             400,
             "<Error><Message>Unsupported header 'x-amz-checksum-sha256' received for this API call.</Message></Error>",
         )),
-        Peculiarity::LosesUploads if has_checksum && is_part => Some((
+        Quirk::LosesUploads if has_checksum && is_part => Some((
             501,
             "<Error><Message>Header 'x-amz-checksum-algorithm' with value 'SHA256' not implemented</Message></Error>",
         )),
@@ -114,16 +114,16 @@ async fn answer(
         return Ok(plain(StatusCode::from_u16(status).expect("status"), text));
     }
     let objects_before = state.objects.len();
-    let mut answer = served(&mut state, head.method.as_str(), &path, &query, &head.headers, body);
-    let loses = matches!(peculiarity, Peculiarity::LosesAnswers | Peculiarity::LosesUploads);
-    if loses && state.objects.len() > objects_before && state.answers_lost == 0 {
-        state.answers_lost = 1;
-        answer = plain(StatusCode::SERVICE_UNAVAILABLE, "");
+    let mut response = route(&mut state, head.method.as_str(), &path, &query, &head.headers, body);
+    let loses = matches!(quirk, Quirk::LosesResponses | Quirk::LosesUploads);
+    if loses && state.objects.len() > objects_before && state.responses_lost == 0 {
+        state.responses_lost = 1;
+        response = plain(StatusCode::SERVICE_UNAVAILABLE, "");
     }
-    Ok(answer)
+    Ok(response)
 }
 
-fn served(state: &mut State, method: &str, path: &str, query: &str, headers: &HeaderMap, body: Vec<u8>) -> Answer {
+fn route(state: &mut State, method: &str, path: &str, query: &str, headers: &HeaderMap, body: Vec<u8>) -> HttpResponse {
     let number = |name: &str| -> Option<u32> {
         query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
     };
@@ -178,29 +178,29 @@ fn served(state: &mut State, method: &str, path: &str, query: &str, headers: &He
     }
 }
 
-fn read(bytes: &[u8], headers: &HeaderMap) -> Answer {
+fn read(bytes: &[u8], headers: &HeaderMap) -> HttpResponse {
     let Some(range) = headers.get("range") else { return plain(StatusCode::OK, bytes.to_vec()) };
     let range = range.to_str().expect("text").trim_start_matches("bytes=");
     let (from, to) = range.split_once('-').expect("a range");
     let (from, to): (usize, usize) = (from.parse().expect("from"), to.parse().expect("to"));
-    let mut answer = plain(StatusCode::PARTIAL_CONTENT, bytes[from..=to].to_vec());
-    let told = format!("bytes {from}-{to}/{}", bytes.len()).parse().expect("a header");
-    answer.headers_mut().insert("content-range", told);
-    answer
+    let mut response = plain(StatusCode::PARTIAL_CONTENT, bytes[from..=to].to_vec());
+    let reported = format!("bytes {from}-{to}/{}", bytes.len()).parse().expect("a header");
+    response.headers_mut().insert("content-range", reported);
+    response
 }
 
 /// A Konsul server with this archive, and a bucket for it.
-struct Scene {
+struct Fixture {
     server: Server,
     store: Store,
     dir: TempDir,
 }
 
-impl Scene {
-    fn of(peculiarity: Peculiarity, archive: Vec<u8>) -> Self {
+impl Fixture {
+    fn new(quirk: Quirk, archive: Vec<u8>) -> Self {
         let server = Server::start();
         server.with(|s| s.archive = archive);
-        Self { server, store: Store::start(peculiarity), dir: tempfile::tempdir().expect("directory") }
+        Self { server, store: Store::start(quirk), dir: tempfile::tempdir().expect("directory") }
     }
 
     fn run(&self, args: &[&str]) -> Output {
@@ -224,44 +224,40 @@ impl Scene {
 const SAVE: [&str; 4] = ["snapshot", "save", "--to", "s3://backups/konsul"];
 
 #[test]
-fn an_archive_is_kept_by_stores_that_lack_something() {
-    let writes = |scene: &Scene| -> Vec<bool> {
+fn an_archive_is_saved_to_stores_that_lack_s3_features() {
+    let writes = |scene: &Fixture| -> Vec<bool> {
         let is_write = |(request, _): &&(String, bool)| request.starts_with("PUT ") || request.starts_with("POST ");
-        scene.store.with(|s| s.seen.iter().filter(is_write).map(|(_, has_checksum)| *has_checksum).collect())
+        scene.store.with(|s| s.requests.iter().filter(is_write).map(|(_, has_checksum)| *has_checksum).collect())
     };
     // For each write, whether it had a checksum. The last write is the accepted one.
-    for (peculiarity, expected) in [
-        (Peculiarity::Nothing, vec![true]),
-        (Peculiarity::NoConditions, vec![true, true]),
-        (Peculiarity::NoChecksums, vec![true, false]),
-        (Peculiarity::LosesAnswers, vec![true, true]),
+    for (quirk, expected) in [
+        (Quirk::Nothing, vec![true]),
+        (Quirk::NoConditions, vec![true, true]),
+        (Quirk::NoChecksums, vec![true, false]),
+        (Quirk::LosesResponses, vec![true, true]),
     ] {
-        let scene = Scene::of(peculiarity, b"an archive".to_vec());
+        let scene = Fixture::new(quirk, b"an archive".to_vec());
         let output = scene.run(&SAVE);
         assert_code(&output, 0);
-        assert_eq!(writes(&scene), expected, "{peculiarity:?}");
+        assert_eq!(writes(&scene), expected, "{quirk:?}");
         let objects: Vec<Vec<u8>> = scene.store.with(|s| s.objects.values().cloned().collect());
-        assert_eq!(objects, [b"an archive"], "{peculiarity:?}");
-        let said = stderr(&output);
-        assert_eq!(
-            said.contains("503 Service Unavailable; trying again"),
-            peculiarity == Peculiarity::LosesAnswers,
-            "{said}"
-        );
+        assert_eq!(objects, [b"an archive"], "{quirk:?}");
+        let text = stderr(&output);
+        assert_eq!(text.contains("503 Service Unavailable; trying again"), quirk == Quirk::LosesResponses, "{text}");
     }
 }
 
 #[test]
-fn an_archive_in_parts_is_kept_though_the_last_answer_is_lost() {
+fn a_multipart_upload_survives_a_lost_final_response() {
     let archive = vec![7; 33 << 20];
-    let scene = Scene::of(Peculiarity::LosesUploads, archive.clone());
+    let scene = Fixture::new(Quirk::LosesUploads, archive.clone());
     assert_code(&scene.run(&SAVE), 0);
     assert!(scene.store.with(|s| s.objects.len() == 1 && s.objects.values().all(|object| *object == archive)));
 }
 
 #[test]
 fn objects_in_a_bucket_are_never_overwritten_and_are_removed_one_by_one() {
-    let scene = Scene::of(Peculiarity::NoConditions, b"an archive".to_vec());
+    let scene = Fixture::new(Quirk::NoConditions, b"an archive".to_vec());
     let saved = scene.run(&[&SAVE[..], &["--json"]].concat());
     assert_code(&saved, 0);
     let saved: serde_json::Value = serde_json::from_str(&stdout(&saved)).expect("json");
@@ -282,7 +278,7 @@ fn objects_in_a_bucket_are_never_overwritten_and_are_removed_one_by_one() {
 
 #[test]
 fn a_command_finds_the_bucket_and_its_keys_in_the_settings_of_the_services() {
-    let scene = Scene::of(Peculiarity::NoConditions, b"an archive".to_vec());
+    let scene = Fixture::new(Quirk::NoConditions, b"an archive".to_vec());
     assert_code(&scene.run(&SAVE), 0);
     let settings = "KONSUL_BACKUP_TO=s3://backups/konsul\nAWS_ACCESS_KEY_ID=key\nAWS_SECRET_ACCESS_KEY='secret'\n";
     std::fs::write(scene.dir.path().join("backup.conf"), settings).expect("write");
@@ -297,7 +293,7 @@ fn a_command_finds_the_bucket_and_its_keys_in_the_settings_of_the_services() {
 
 #[test]
 fn a_profile_in_the_environment_precedes_the_keys_of_the_services() {
-    let scene = Scene::of(Peculiarity::Nothing, b"an archive".to_vec());
+    let scene = Fixture::new(Quirk::Nothing, b"an archive".to_vec());
     let dir = scene.dir.path();
     let keys = |profile: &str| format!("[{profile}]\naws_access_key_id = key\naws_secret_access_key = secret\n");
     std::fs::create_dir(dir.join(".aws")).expect("directory");

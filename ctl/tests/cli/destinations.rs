@@ -15,7 +15,7 @@ use std::{
 };
 use tempfile::{TempDir, tempdir};
 
-fn scene() -> (Server, TempDir) {
+fn set_up() -> (Server, TempDir) {
     let server = Server::start();
     server.put("color", b"blue");
     server.with(|s| s.archive = b"an archive".to_vec());
@@ -40,8 +40,8 @@ fn read_from_pipe(server: &Server, dir: &Path, args: &[&str]) -> (Output, Vec<u8
 }
 
 #[test]
-fn a_pipe_is_written_to_and_ends_whatever_comes() {
-    let (server, dir) = scene();
+fn an_output_pipe_is_written_and_always_closed() {
+    let (server, dir) = set_up();
     let (output, came) = read_from_pipe(&server, dir.path(), &["kv", "export", "--output", "pipe"]);
     assert_code(&output, 0);
     assert_eq!(String::from_utf8_lossy(&came), LINE);
@@ -58,7 +58,7 @@ fn a_pipe_is_written_to_and_ends_whatever_comes() {
 
 #[test]
 fn a_dash_is_standard_output_and_nothing_else_is_printed_there() {
-    let (server, dir) = scene();
+    let (server, dir) = set_up();
     let output = run(&server, dir.path(), &["kv", "export", "-o", "-"]);
     assert_code(&output, 0);
     assert_eq!(stdout(&output), LINE);
@@ -72,8 +72,8 @@ fn a_dash_is_standard_output_and_nothing_else_is_printed_there() {
 }
 
 #[test]
-fn backups_and_exports_are_for_their_owner_and_links_stay_links() {
-    let (server, dir) = scene();
+fn backups_and_exports_are_owner_only_and_preserve_symlinks() {
+    let (server, dir) = set_up();
     let place = |name: &str| dir.path().join(name);
     symlink("real", place("link")).expect("link");
     for args in [&["kv", "export", "-o", "link"][..], &["snapshot", "save", "link"]] {
@@ -117,7 +117,7 @@ fn an_import_from_a_pipe_leaves_nothing_behind_and_neither_does_a_foreign_file()
 }
 
 #[test]
-fn text_is_read_as_editors_of_windows_save_it() {
+fn text_from_windows_editors_is_accepted() {
     let (server, dir) = (Server::start(), tempdir().expect("directory"));
     let export = "[\r\n{\"key\":\"color\",\"flags\":7,\"value\":\"eA==\"}\r\n]\r\n\r\n";
     let txn = "[{\"KV\":{\"Verb\":\"set\",\"Key\":\"t\",\"Value\":\"eA==\"}}]\r\n";
@@ -134,10 +134,11 @@ fn text_is_read_as_editors_of_windows_save_it() {
 }
 
 #[test]
-fn a_save_reports_itself_and_succeeds_also_if_it_cannot() {
-    let (server, dir) = scene();
-    let reports =
-        |server: &Server| server.with(|s| s.seen.iter().filter(|r| r.starts_with("PUT /v1/cluster/backup")).count());
+fn a_save_is_reported_and_succeeds_even_if_the_report_fails() {
+    let (server, dir) = set_up();
+    let reports = |server: &Server| {
+        server.with(|s| s.requests.iter().filter(|r| r.starts_with("PUT /v1/cluster/backup")).count())
+    };
     assert_code(&run(&server, dir.path(), &["snapshot", "save", "b.kbs"]), 0);
     assert_eq!(reports(&server), 1);
     let status = run(&server, dir.path(), &["snapshot", "status"]);
@@ -161,11 +162,11 @@ fn at_terminal(server: &Server, dir: &Path, line: &str) -> (Option<i32>, String)
 
 #[test]
 fn a_missing_value_empties_no_key_at_a_terminal_and_causes_a_note_in_a_script() {
-    let (server, dir) = scene();
+    let (server, dir) = set_up();
     let value = |key: &str| server.with(|s| s.entries.get(key).map(|entry| entry.value.clone()));
-    let (code, said) = at_terminal(&server, dir.path(), "kv put color");
-    assert_eq!((code, value("color")), (Some(2), Some(b"blue".to_vec())), "{said}");
-    assert!(said.contains("kv put color VALUE`, or `konsulctl kv put color ''`"), "{said}");
+    let (code, text) = at_terminal(&server, dir.path(), "kv put color");
+    assert_eq!((code, value("color")), (Some(2), Some(b"blue".to_vec())), "{text}");
+    assert!(text.contains("kv put color VALUE`, or `konsulctl kv put color ''`"), "{text}");
     assert_eq!(at_terminal(&server, dir.path(), "kv put color --flags 7").0, Some(2));
     assert_eq!(
         (at_terminal(&server, dir.path(), "kv put flag --flags 7").0, value("flag")),
@@ -180,13 +181,13 @@ fn a_missing_value_empties_no_key_at_a_terminal_and_causes_a_note_in_a_script() 
 
 #[test]
 fn irreversible_deletions_need_a_confirmation_and_cause_a_note_in_a_script() {
-    let (server, dir) = scene();
+    let (server, dir) = set_up();
     server.put("large", b"blue");
     let value = || server.with(|s| s.entries.get("large").map(|entry| entry.value.clone()));
     for line in ["kv delete large", "kv delete --recurse large", "kv put large green"] {
-        let (code, said) = at_terminal(&server, dir.path(), line);
-        assert!(said.contains("this cannot be undone: there are too many values"), "{line}: {said}");
-        assert_eq!((code, value()), (Some(1), Some(b"blue".to_vec())), "{line}: {said}");
+        let (code, text) = at_terminal(&server, dir.path(), line);
+        assert!(text.contains("this cannot be undone: there are too many values"), "{line}: {text}");
+        assert_eq!((code, value()), (Some(1), Some(b"blue".to_vec())), "{line}: {text}");
     }
     let output = run(&server, dir.path(), &["kv", "delete", "--recurse", "large"]);
     assert_code(&output, 0);
@@ -196,7 +197,7 @@ fn irreversible_deletions_need_a_confirmation_and_cause_a_note_in_a_script() {
 
 #[test]
 fn an_undo_does_not_revert_an_older_deletion_instead_of_one_that_was_not_kept() {
-    let (server, dir) = scene();
+    let (server, dir) = set_up();
     let row = |time: &str, what: &str| AuditRow {
         id: format!("{time}.0"),
         time: time.to_owned(),
@@ -221,14 +222,14 @@ fn an_undo_does_not_revert_an_older_deletion_instead_of_one_that_was_not_kept() 
 }
 
 #[test]
-fn keys_and_values_do_not_steer_a_terminal_and_are_exact_for_programs() {
-    let (server, dir) = scene();
+fn keys_and_values_are_escaped_for_terminals_and_exact_for_scripts() {
+    let (server, dir) = set_up();
     server.with(|s| s.entries.clear());
     server.put("a\u{1b}[31m", b"\x1b]0;title\x07text");
     let named = ["kv list", "kv get \"$(printf 'a\\033[31m')\"", "kv get \"$(printf 'b\\033[31m')\""];
     for line in named {
-        let (_, said) = at_terminal(&server, dir.path(), line);
-        assert!(said.contains("\\x1b") && !said.contains('\u{1b}'), "{line}: {said:?}");
+        let (_, text) = at_terminal(&server, dir.path(), line);
+        assert!(text.contains("\\x1b") && !text.contains('\u{1b}'), "{line}: {text:?}");
     }
     let (_, table) = at_terminal(&server, dir.path(), "kv get --recurse a");
     assert!(!table.contains('\u{1b}'), "{table:?}");

@@ -6,7 +6,7 @@ use hyper::{Response, header::HeaderValue};
 use serde_json::{Value, json};
 
 /// Returns the response to a catalog request, or `None` for any other request.
-pub(crate) fn answer(path: &str, query: &str) -> Option<Value> {
+pub(crate) fn respond(path: &str, query: &str) -> Option<Value> {
     let is_passing = query.contains("passing");
     Some(match path {
         "/v1/cluster/services" => json!([
@@ -19,12 +19,12 @@ pub(crate) fn answer(path: &str, query: &str) -> Option<Value> {
             {"name": "n2", "address": "10.0.0.2", "status": "critical", "services": 1, "kind": "agent", "silent": true,
                 "version": "0.2.0", "heard": "2026-11-29T20:46:44.123Z"},
         ]),
-        "/v1/health/service/web" if is_passing => json!([instance("n1", 1, &alive("n1", true))]),
+        "/v1/health/service/web" if is_passing => json!([instance("n1", 1, &liveness_check("n1", true))]),
         "/v1/health/service/web" => {
-            json!([instance("n1", 1, &alive("n1", true)), instance("n2", 2, &alive("n2", false))])
+            json!([instance("n1", 1, &liveness_check("n1", true)), instance("n2", 2, &liveness_check("n2", false))])
         }
-        "/v1/health/state/any" => json!([alive("n1", true), alive("n2", false)]),
-        "/v1/health/state/critical" | "/v1/health/node/n2" => json!([alive("n2", false)]),
+        "/v1/health/state/any" => json!([liveness_check("n1", true), liveness_check("n2", false)]),
+        "/v1/health/state/critical" | "/v1/health/node/n2" => json!([liveness_check("n2", false)]),
         "/v1/catalog/node-services/n2" => json!({"Node": node("n2", 2), "Services": [service(2)]}),
         path if path.starts_with("/v1/catalog/node-services/") => json!({"Node": null, "Services": null}),
         path if path.starts_with("/v1/health/") => json!([]),
@@ -33,12 +33,12 @@ pub(crate) fn answer(path: &str, query: &str) -> Option<Value> {
 }
 
 /// Returns the response of a host to a change of its services. `waits`: the host reaches no server.
-pub(crate) fn changed(waits: bool) -> Response<Full<Bytes>> {
-    let mut answer = Response::new(Full::default());
+pub(crate) fn change_response(waits: bool) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::default());
     if waits {
-        answer.headers_mut().insert("X-Konsul-Pending", HeaderValue::from_static("1"));
+        response.headers_mut().insert("X-Konsul-Pending", HeaderValue::from_static("1"));
     }
-    answer
+    response
 }
 
 fn node(name: &str, number: u8) -> Value {
@@ -51,7 +51,7 @@ fn service(number: u8) -> Value {
         "Port": 80, "Weights": {"Passing": 1, "Warning": 1}, "EnableTagOverride": false})
 }
 
-fn alive(name: &str, is_alive: bool) -> Value {
+fn liveness_check(name: &str, is_alive: bool) -> Value {
     let (status, output) =
         if is_alive { ("passing", "Agent alive and reachable") } else { ("critical", "Agent not live or unreachable") };
     json!({"Node": name, "CheckID": "serfHealth", "Name": "Serf Health Status", "Status": status, "Notes": "",

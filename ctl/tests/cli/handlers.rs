@@ -13,7 +13,7 @@ use std::{
 use tempfile::tempdir;
 
 /// Waits until the file has this content.
-fn until(file: &Path, text: &str) {
+fn wait_for_content(file: &Path, text: &str) {
     let end = Instant::now() + Duration::from_secs(30);
     loop {
         let found = fs::read_to_string(file).unwrap_or_default();
@@ -33,9 +33,9 @@ fn a_command_reads_the_state_at_the_start_and_after_each_change_until_it_is_aske
     let mut command = konsulctl(&server, dir.path());
     command.args(["watch", "key", "a", "--settle", "0ms", "--", "sh", "-c", handler]);
     let mut watch = command.spawn().expect("run konsulctl");
-    until(&seen, "null\n10\n");
+    wait_for_content(&seen, "null\n10\n");
     server.put("a", b"1");
-    until(&seen, "null\n10\n\"Value\":\"MQ==\"\n11\n");
+    wait_for_content(&seen, "null\n10\n\"Value\":\"MQ==\"\n11\n");
     kill_process(Pid::from_child(&watch), Signal::TERM).expect("kill");
     assert_eq!(watch.wait().expect("wait").code(), Some(0));
 }
@@ -49,13 +49,13 @@ fn a_command_that_fails_runs_again_with_the_same_state() {
     let mut command = konsulctl(&server, dir.path());
     command.args(["watch", "prefix", "p/", "--settle", "0ms", "--", "sh", "-c", handler]);
     let mut watch = command.spawn().expect("run konsulctl");
-    until(&seen, "run\nrun\n");
+    wait_for_content(&seen, "run\nrun\n");
     watch.kill().expect("kill");
     watch.wait().expect("wait");
 }
 
 #[test]
-fn once_ends_with_the_code_of_the_command() {
+fn watch_once_exits_with_the_code_of_the_command() {
     let (server, dir) = (Server::start(), tempdir().expect("directory"));
     assert_code(&run(&server, dir.path(), &["watch", "service", "web", "--once", "--", "sh", "-c", "exit 7"]), 7);
     let missing = run(&server, dir.path(), &["watch", "nodes", "--once", "--", "./none"]);

@@ -28,7 +28,7 @@ pub(crate) fn refusal(key: &str, query: &str) -> Option<&'static str> {
 }
 
 /// Returns the response to a request for the history, or `None` for any other request.
-pub(crate) fn answer(method: &Method, path: &str, query: &str) -> Option<Value> {
+pub(crate) fn respond(method: &Method, path: &str, query: &str) -> Option<Value> {
     let path = path.strip_prefix("/v1/cluster/history/")?;
     if method == Method::DELETE {
         return Some(json!(true));

@@ -6,7 +6,7 @@ use super::{
 };
 use std::process::{Command, Output};
 
-fn of(kind: Kind, is_leaderless: bool) -> Server {
+fn start_server(kind: Kind, is_leaderless: bool) -> Server {
     let server = Server::start();
     server.with(|s| (s.kind, s.is_leaderless) = (kind, is_leaderless));
     server.put("a", b"1");
@@ -14,7 +14,7 @@ fn of(kind: Kind, is_leaderless: bool) -> Server {
 }
 
 /// Runs the program with the server's address on the command line (`is_named`), or in Consul's variable.
-fn asks(server: &Server, is_named: bool, args: &[&str]) -> Output {
+fn run_against(server: &Server, is_named: bool, args: &[&str]) -> Output {
     let dir = tempfile::tempdir().expect("directory");
     let mut command = konsulctl(server, dir.path());
     command.env_remove("KONSUL_HTTP_ADDR");
@@ -27,29 +27,29 @@ fn asks(server: &Server, is_named: bool, args: &[&str]) -> Output {
 
 #[test]
 fn nothing_is_written_to_consul_unless_it_is_named_on_the_command_line() {
-    let server = of(Kind::Consul, false);
+    let server = start_server(Kind::Consul, false);
     let what = format!("{} is a Consul agent, not Konsul (address from CONSUL_HTTP_ADDR)", server.url());
     for write in [&["kv", "put", "b", "2"][..], &["kv", "delete", "a"], &["bench", "put", "--requests", "9"]] {
-        let output = asks(&server, false, write);
+        let output = run_against(&server, false, write);
         assert_code(&output, 1);
         assert!(stderr(&output).contains(&what) && stderr(&output).contains("nothing was written"), "{write:?}");
     }
     assert_eq!(server.with(|s| s.entries.keys().cloned().collect::<Vec<_>>()), ["a"]);
 
-    let read = asks(&server, false, &["kv", "get", "a"]);
+    let read = run_against(&server, false, &["kv", "get", "a"]);
     assert_code(&read, 0);
     assert_eq!((stdout(&read).as_str(), stderr(&read)), ("1\n", format!("Note: {what}\n")));
 
-    assert_code(&asks(&server, true, &["kv", "put", "b", "2"]), 0);
+    assert_code(&run_against(&server, true, &["kv", "put", "b", "2"]), 0);
     assert_eq!(server.with(|s| s.entries.len()), 2);
 }
 
 #[test]
 fn commands_that_consul_does_not_know_say_that_it_is_consul() {
-    let server = of(Kind::Consul, false);
+    let server = start_server(Kind::Consul, false);
     for is_named in [false, true] {
         for args in [&["cluster", "status"][..], &["health"], &["cluster", "tokens"], &["audit"]] {
-            let output = asks(&server, is_named, args);
+            let output = run_against(&server, is_named, args);
             assert_code(&output, 1);
             assert!(stderr(&output).contains("is a Consul agent, not Konsul"), "{args:?}: {}", stderr(&output));
         }
@@ -58,8 +58,8 @@ fn commands_that_consul_does_not_know_say_that_it_is_consul() {
 
 #[test]
 fn every_command_that_needs_a_leader_ends_with_code_10_and_counts_the_nodes_that_answer() {
-    let (server, dir) = (of(Kind::Konsul, true), tempfile::tempdir().expect("directory"));
-    server.with(|s| s.unready = vec!["no cluster leader: no contact for 900 ms".to_owned()]);
+    let (server, dir) = (start_server(Kind::Konsul, true), tempfile::tempdir().expect("directory"));
+    server.with(|s| s.unready_reasons = vec!["no cluster leader: no contact for 900 ms".to_owned()]);
     for args in [
         &["kv", "get", "a"][..],
         &["kv", "put", "a", "1"],

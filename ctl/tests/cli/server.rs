@@ -31,11 +31,11 @@ pub(crate) struct State {
     pub(crate) entries: BTreeMap<String, KvEntry>,
     pub(crate) index: u64,
     /// The received requests: method and path.
-    pub(crate) seen: Vec<String>,
+    pub(crate) requests: Vec<String>,
     /// Whether requests that need a leader fail because there is none.
     pub(crate) is_leaderless: bool,
     /// The reasons why the server is not ready.
-    pub(crate) unready: Vec<String>,
+    pub(crate) unready_reasons: Vec<String>,
     /// Number of batches and writes that the server accepts before it rejects them.
     pub(crate) writes_left: Option<u64>,
     /// The response to `GET /v1/snapshot`, and the body of the last `PUT`.
@@ -50,11 +50,11 @@ pub(crate) struct State {
     /// The rows of the audit.
     pub(crate) audit: Vec<AuditRow>,
     /// Whether a recursive response ends in the middle.
-    pub(crate) cuts_answers: bool,
+    pub(crate) truncates_responses: bool,
     /// The kind of server to imitate.
     pub(crate) kind: Kind,
     /// Whether requests that need a leader wait while there is none, instead of failing.
-    pub(crate) holds: bool,
+    pub(crate) waits_for_leader: bool,
 }
 
 /// The API that the server implements.
@@ -78,7 +78,7 @@ struct Shared {
     address: SocketAddr,
 }
 
-type Answer = Response<Full<Bytes>>;
+type HttpResponse = Response<Full<Bytes>>;
 
 impl Server {
     pub(crate) fn start() -> Self {
@@ -105,7 +105,7 @@ impl Server {
     }
 
     /// Waits for a state.
-    pub(crate) fn until(&self, is_so: impl Fn(&State) -> bool) {
+    pub(crate) fn wait_until(&self, is_so: impl Fn(&State) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(30);
         while !self.with(|s| is_so(s)) {
             assert!(Instant::now() < deadline, "the state never came");
@@ -119,7 +119,7 @@ impl Server {
 }
 
 impl State {
-    pub(crate) fn tell(&mut self, event: &str, who: &str, outcome: &str) {
+    pub(crate) fn record_audit(&mut self, event: &str, who: &str, outcome: &str) {
         let (event, who, outcome) = (event.to_owned(), who.to_owned(), outcome.to_owned());
         let n = self.audit.len() + 1;
         let (id, time) = (format!("{n}.0"), format!("2026-01-01T00:00:0{n}.000Z"));
@@ -161,7 +161,7 @@ impl State {
     }
 
     /// Returns whether the server accepts another write.
-    fn takes_write(&mut self) -> bool {
+    fn accepts_write(&mut self) -> bool {
         match &mut self.writes_left {
             None => true,
             Some(0) => false,
@@ -178,14 +178,14 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
         let (stream, _) = listener.accept().await.expect("accept");
         let shared = shared.clone();
         tokio::spawn(async move {
-            let service = service_fn(move |request| answer(request, shared.clone()));
+            let service = service_fn(move |request| handle(request, shared.clone()));
             // An error is ignored, because the client may close the connection at any time.
             let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         });
     }
 }
 
-async fn answer(request: Request<Incoming>, shared: Arc<Shared>) -> Result<Answer, Infallible> {
+async fn handle(request: Request<Incoming>, shared: Arc<Shared>) -> Result<HttpResponse, Infallible> {
     let method = request.method().clone();
     let path = request.uri().path().to_owned();
     let query = request.uri().query().unwrap_or("").to_owned();
@@ -193,9 +193,9 @@ async fn answer(request: Request<Incoming>, shared: Arc<Shared>) -> Result<Answe
     let (is_leaderless, kind, holds) = {
         let mut state = shared.state.lock().expect("lock");
         if method != Method::OPTIONS {
-            state.seen.push(format!("{method} {path}?{query}"));
+            state.requests.push(format!("{method} {path}?{query}"));
         }
-        (state.is_leaderless, state.kind, state.holds)
+        (state.is_leaderless, state.kind, state.waits_for_leader)
     };
     let is_own = path.starts_with("/v1/cluster/") || path.starts_with("/health/");
     if is_own && kind == Kind::Consul {
@@ -216,7 +216,7 @@ async fn answer(request: Request<Incoming>, shared: Arc<Shared>) -> Result<Answe
         let key = percent_encoding::percent_decode_str(key).decode_utf8().expect("utf-8").into_owned();
         return Ok(kv(&method, &key, &query, body, &shared).await);
     }
-    let found = discovery::answer(&path, &query).or_else(|| history::answer(&method, &path, &query));
+    let found = discovery::respond(&path, &query).or_else(|| history::respond(&method, &path, &query));
     if let Some(found) = found {
         let index = shared.state.lock().expect("lock").index;
         return Ok(with_index(200, serde_json::to_vec(&found).expect("json"), index));
@@ -224,7 +224,7 @@ async fn answer(request: Request<Incoming>, shared: Arc<Shared>) -> Result<Answe
     if path == "/v1/cluster/audit" {
         return Ok(json(200, &audit(&query, &shared)));
     }
-    Ok(other(&method, &path, &body, &shared))
+    Ok(handle_other(&method, &path, &body, &shared))
 }
 
 fn param<'a>(query: &'a str, name: &str) -> Option<&'a str> {
@@ -234,33 +234,33 @@ fn param<'a>(query: &'a str, name: &str) -> Option<&'a str> {
     })
 }
 
-async fn kv(method: &Method, key: &str, query: &str, body: Bytes, shared: &Shared) -> Answer {
+async fn kv(method: &Method, key: &str, query: &str, body: Bytes, shared: &Shared) -> HttpResponse {
     if method == Method::GET {
         if let Some(after) = param(query, "index").and_then(|i| i.parse::<u64>().ok()) {
             let is_tree = param(query, "recurse").is_some();
             let mut index = shared.index.subscribe();
             let woken = async {
                 // An index from before a restore is answered at once, as by a restored server.
-                while current(shared, key, is_tree) == after {
+                while current_index(shared, key, is_tree) == after {
                     index.changed().await.expect("the sender lives");
                 }
             };
             // After the maximum wait, the current state is the response.
             let _ = time::timeout(Duration::from_secs(60), woken).await;
         }
-        let mut answer = read(key, query, shared);
+        let mut response = read(key, query, shared);
         let knows_leader = if shared.state.lock().expect("lock").is_leaderless { "false" } else { "true" };
-        answer.headers_mut().insert("X-Consul-Knownleader", knows_leader.parse().expect("header"));
-        return answer;
+        response.headers_mut().insert("X-Consul-Knownleader", knows_leader.parse().expect("header"));
+        return response;
     }
     let write = || write(method, key, query, &body, shared);
-    let answer = history::refusal(key, query).map_or_else(write, |why| text(409, why));
+    let response = history::refusal(key, query).map_or_else(write, |why| text(409, why));
     shared.index.send_replace(shared.state.lock().expect("lock").index);
-    answer
+    response
 }
 
 /// Returns the current index of a query.
-fn current(shared: &Shared, key: &str, is_tree: bool) -> u64 {
+fn current_index(shared: &Shared, key: &str, is_tree: bool) -> u64 {
     let state = shared.state.lock().expect("lock");
     match state.entries.get(key) {
         Some(entry) if !is_tree => entry.modify_index,
@@ -268,9 +268,9 @@ fn current(shared: &Shared, key: &str, is_tree: bool) -> u64 {
     }
 }
 
-fn read(key: &str, query: &str, shared: &Shared) -> Answer {
+fn read(key: &str, query: &str, shared: &Shared) -> HttpResponse {
     let is_tree = param(query, "recurse").is_some() || param(query, "keys").is_some();
-    let index = current(shared, key, is_tree);
+    let index = current_index(shared, key, is_tree);
     let state = shared.state.lock().expect("lock");
     let under: Vec<&KvEntry> = state.entries.values().filter(|e| e.key.starts_with(key)).collect();
     let found: Vec<&KvEntry> = if is_tree { under } else { state.entries.get(key).into_iter().collect() };
@@ -294,15 +294,15 @@ fn read(key: &str, query: &str, shared: &Shared) -> Answer {
         return with_index(200, serde_json::to_vec(&keys).expect("json"), index);
     }
     let mut json = serde_json::to_vec(&found).expect("json");
-    if state.cuts_answers {
+    if state.truncates_responses {
         json.truncate(json.len() / 2);
     }
     with_index(200, json, index)
 }
 
-fn write(method: &Method, key: &str, query: &str, body: &Bytes, shared: &Shared) -> Answer {
+fn write(method: &Method, key: &str, query: &str, body: &Bytes, shared: &Shared) -> HttpResponse {
     let mut state = shared.state.lock().expect("lock");
-    if !state.takes_write() {
+    if !state.accepts_write() {
         return text(400, "no more writes");
     }
     let cas: Option<u64> = param(query, "cas").map(|c| c.parse().expect("cas"));
@@ -321,7 +321,7 @@ fn write(method: &Method, key: &str, query: &str, body: &Bytes, shared: &Shared)
     json(200, &true)
 }
 
-fn other(method: &Method, path: &str, body: &[u8], shared: &Shared) -> Answer {
+fn handle_other(method: &Method, path: &str, body: &[u8], shared: &Shared) -> HttpResponse {
     let mut state = shared.state.lock().expect("lock");
     match (method.as_str(), path) {
         ("PUT", "/v1/txn") => txn(&mut state, body),
@@ -347,18 +347,18 @@ fn other(method: &Method, path: &str, body: &[u8], shared: &Shared) -> Answer {
             json(200, &serde_json::json!({"index": 7, "term": 2, "bytes": 99, "sha256": "ab12"}))
         }
         ("PUT", "/v1/cluster/transfer-leadership") => transfer(body, shared.address),
-        ("GET", "/v1/cluster/ca") => json(200, &authorities(state.is_rotating)),
+        ("GET", "/v1/cluster/ca") => json(200, &ca_status(state.is_rotating)),
         ("POST", "/v1/cluster/ca/rotate") => {
             state.is_rotating = true;
             json(200, &serde_json::json!({"number": 2}))
         }
-        ("POST", "/v1/cluster/join-token") => json(200, &made_token(body)),
+        ("POST", "/v1/cluster/join-token") => json(200, &create_token(body)),
         ("GET", "/v1/cluster/join-token") => json(200, &tokens()),
         ("DELETE", "/v1/cluster/join-token/abcdefg2") => json(200, &serde_json::json!({"id": "abcdefg2"})),
         ("DELETE", path) if path.starts_with("/v1/cluster/join-token/") => {
             json(404, &serde_json::json!({"error": "there is no such token"}))
         }
-        ("PUT", path) if path.starts_with("/v1/agent/service/") => discovery::changed(state.is_leaderless),
+        ("PUT", path) if path.starts_with("/v1/agent/service/") => discovery::change_response(state.is_leaderless),
         ("GET", "/v1/agent/self") => json(
             200,
             &serde_json::json!({"Config": {"Datacenter": "dc1", "NodeName": "n1", "NodeID": "1b4e28ba", "Revision": "",
@@ -368,18 +368,18 @@ fn other(method: &Method, path: &str, body: &[u8], shared: &Shared) -> Answer {
         ("GET", "/metrics") => text(200, "konsul_raft_is_leader 1\n"),
         ("GET", "/health/live") => json(200, &serde_json::json!({"ok": true, "reasons": []})),
         ("GET", "/health/ready") => {
-            let ok = state.unready.is_empty();
-            json(if ok { 200 } else { 503 }, &serde_json::json!({"ok": ok, "reasons": state.unready}))
+            let ok = state.unready_reasons.is_empty();
+            json(if ok { 200 } else { 503 }, &serde_json::json!({"ok": ok, "reasons": state.unready_reasons}))
         }
         _ => text(404, ""),
     }
 }
 
-fn archive(state: &State) -> Answer {
-    let told = if state.archive_is_damaged { &b"something else"[..] } else { &state.archive };
+fn archive(state: &State) -> HttpResponse {
+    let reported = if state.archive_is_damaged { &b"something else"[..] } else { &state.archive };
     let facts = ArchiveInfo {
         id: "1b2c3d4e".repeat(8),
-        sha256: digest(&SHA256, told).as_ref().iter().map(|byte| format!("{byte:02x}")).collect(),
+        sha256: digest(&SHA256, reported).as_ref().iter().map(|byte| format!("{byte:02x}")).collect(),
         format: 1,
         cluster_id: "8d2c9f0e-0000-4000-8000-000000000000".to_owned(),
         epoch: 0,
@@ -399,13 +399,13 @@ fn archive(state: &State) -> Answer {
         plain_bytes: 10,
         digest: "ab12".to_owned(),
     };
-    let mut answer = with_index(200, state.archive.clone(), facts.index);
+    let mut response = with_index(200, state.archive.clone(), facts.index);
     let facts = serde_json::to_string(&facts).expect("json").parse().expect("a header");
-    answer.headers_mut().insert("X-Konsul-Archive", facts);
-    answer
+    response.headers_mut().insert("X-Konsul-Archive", facts);
+    response
 }
 
-fn txn(state: &mut State, body: &[u8]) -> Answer {
+fn txn(state: &mut State, body: &[u8]) -> HttpResponse {
     let ops: Vec<TxnOp> = match serde_json::from_slice(body) {
         Ok(ops) => ops,
         Err(e) => return text(400, &format!("Failed to parse body: {e}")),
@@ -422,17 +422,17 @@ fn txn(state: &mut State, body: &[u8]) -> Answer {
         results.extend(state.entries.get(&op.kv.key).map(|e| TxnResult { kv: e.clone() }));
     }
     let has_failed = !errors.is_empty();
-    let answer =
+    let response =
         TxnResponse { results: (!has_failed).then_some(results), errors: has_failed.then_some(errors), read: None };
-    json(if has_failed { 409 } else { 200 }, &answer)
+    json(if has_failed { 409 } else { 200 }, &response)
 }
 
-fn batch(state: &mut State, body: &[u8]) -> Answer {
+fn batch(state: &mut State, body: &[u8]) -> HttpResponse {
     let request: BatchRequest = match serde_json::from_slice(body) {
         Ok(request) => request,
         Err(e) => return json(400, &serde_json::json!({"error": format!("the batch is not valid JSON: {e}")})),
     };
-    if !state.takes_write() {
+    if !state.accepts_write() {
         return json(400, &serde_json::json!({"error": "no more writes"}));
     }
     let mut results = Vec::new();
@@ -468,22 +468,22 @@ fn audit(query: &str, shared: &Shared) -> Vec<AuditRow> {
     }
 }
 
-fn authorities(rotating: bool) -> serde_json::Value {
-    let authority = |number: u64, stage: &str, can_sign: bool| {
+fn ca_status(rotating: bool) -> serde_json::Value {
+    let ca = |number: u64, stage: &str, can_sign: bool| {
         serde_json::json!({"number": number, "stage": stage, "fingerprint": format!("{number}f").repeat(32),
             "not_before": "2026-01-01T00:00:00.000Z", "not_after": "2035-12-30T00:00:00.000Z",
             "sealing_key": format!("{number}a").repeat(8), "can_sign": can_sign})
     };
     let waiting = serde_json::json!([{"id": 3, "name": "n3", "why": "it does not trust CA 2 yet"}]);
     match rotating {
-        false => serde_json::json!({"authorities": [authority(1, "active", true)], "rotating": false, "waiting": []}),
-        true => serde_json::json!({"authorities": [authority(1, "active", true), authority(2, "next", false)],
+        false => serde_json::json!({"authorities": [ca(1, "active", true)], "rotating": false, "waiting": []}),
+        true => serde_json::json!({"authorities": [ca(1, "active", true), ca(2, "next", false)],
             "rotating": true, "waiting": waiting}),
     }
 }
 
 /// Returns a token with the requested properties and the defaults of the API.
-fn made_token(body: &[u8]) -> JoinTokenResponse {
+fn create_token(body: &[u8]) -> JoinTokenResponse {
     let request: JoinTokenRequest = serde_json::from_slice(body).expect("request");
     let role = request.role.unwrap_or_default();
     let (kind, ttl, uses) = if role == JoinRole::Agent { ("agent", "24h", None) } else { ("join", "1h", Some(1)) };
@@ -522,7 +522,7 @@ fn leader(address: SocketAddr) -> Leader {
     Leader { id: 1, name: "n1".to_owned(), rpc: "10.0.0.1:8300".to_owned(), http: format!("http://{address}") }
 }
 
-fn transfer(body: &[u8], address: SocketAddr) -> Answer {
+fn transfer(body: &[u8], address: SocketAddr) -> HttpResponse {
     let to = if body.is_empty() {
         "n2".to_owned()
     } else {
@@ -590,16 +590,16 @@ fn status(state: &State, address: SocketAddr) -> ClusterStatus {
     }
 }
 
-fn text(status: u16, body: &str) -> Answer {
+fn text(status: u16, body: &str) -> HttpResponse {
     Response::builder().status(status).body(Full::from(body.to_owned())).expect("answer")
 }
 
-fn json<T: serde::Serialize>(status: u16, value: &T) -> Answer {
+fn json<T: serde::Serialize>(status: u16, value: &T) -> HttpResponse {
     let body = serde_json::to_vec(value).expect("json");
-    let answer = Response::builder().status(status).header("Content-Type", "application/json");
-    answer.body(Full::from(body)).expect("answer")
+    let response = Response::builder().status(status).header("Content-Type", "application/json");
+    response.body(Full::from(body)).expect("answer")
 }
 
-fn with_index(status: u16, body: Vec<u8>, index: u64) -> Answer {
+fn with_index(status: u16, body: Vec<u8>, index: u64) -> HttpResponse {
     Response::builder().status(status).header("X-Consul-Index", index).body(Full::from(body)).expect("answer")
 }

@@ -7,7 +7,7 @@ use super::{
 use std::{fs, path::Path, process::Command};
 
 /// Runs the `$` lines of a session against the server, and compares the complete output.
-fn play(name: &str, server: &Server) {
+fn run_session(name: &str, server: &Server) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/testdata").join(format!("{name}.txt"));
     let golden = fs::read_to_string(&path).expect("read the session");
     let dir = tempfile::tempdir().expect("directory");
@@ -51,38 +51,38 @@ fn shell(command: &str, server: &Server, dir: &Path) -> String {
 
 #[test]
 fn keys_are_read_and_written_as_in_the_golden_session() {
-    play("kv", &Server::start());
+    run_session("kv", &Server::start());
 }
 
 #[test]
 fn the_history_of_keys_is_shown_and_undone_as_in_the_golden_session() {
-    play("history", &Server::start());
+    run_session("history", &Server::start());
 }
 
 #[test]
 fn the_catalog_is_shown_as_in_the_golden_session() {
-    play("discovery", &Server::start());
+    run_session("discovery", &Server::start());
 }
 
 #[test]
 fn the_cluster_is_shown_as_in_the_golden_session() {
-    play("cluster", &Server::start());
+    run_session("cluster", &Server::start());
 }
 
 #[test]
 fn tokens_and_the_audit_are_shown_as_in_the_golden_session() {
     let server = Server::start();
     server.with(|s| {
-        s.tell("token.create", "http client", "ok");
-        s.tell("join", "", "refused: bad_proof");
-        s.tell("join", "n4\x1b[31m", "ok");
+        s.record_audit("token.create", "http client", "ok");
+        s.record_audit("join", "", "refused: bad_proof");
+        s.record_audit("join", "n4\x1b[31m", "ok");
     });
-    play("tokens", &server);
+    run_session("tokens", &server);
 }
 
 #[test]
-fn the_authority_is_shown_and_replaced_as_in_the_golden_session() {
-    play("ca", &Server::start());
+fn the_ca_is_shown_and_rotated_as_in_the_golden_session() {
+    run_session("ca", &Server::start());
 }
 
 #[test]
@@ -98,14 +98,14 @@ fn a_cluster_without_a_leader_is_explained_as_in_the_golden_session() {
     let server = Server::start();
     server.with(|s| {
         s.is_leaderless = true;
-        s.unready = vec!["no cluster leader: no contact for 900 ms".to_owned()];
+        s.unready_reasons = vec!["no cluster leader: no contact for 900 ms".to_owned()];
     });
-    play("leaderless", &server);
+    run_session("leaderless", &server);
 }
 
 #[test]
 fn wrong_usage_is_refused_with_code_2_as_in_the_golden_session() {
-    play("usage", &Server::start());
+    run_session("usage", &Server::start());
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn consuls_variable_is_used_where_konsuls_is_absent() {
 }
 
 #[test]
-fn man_pages_and_completions_are_made_for_every_command() {
+fn man_pages_and_completions_are_generated_for_every_command() {
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("directory"));
     assert_code(&run(&server, dir.path(), &["man", "."]), 0);
     for page in ["konsulctl.1", "konsulctl-kv-import.1", "konsulctl-bench-put.1"] {

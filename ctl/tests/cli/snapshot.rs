@@ -13,13 +13,13 @@ use std::{
 
 const META: &[u8] = br#"{"Version":1,"ID":"2-508-1","Index":508,"Term":2,"Size":9}"#;
 
-fn sum(bytes: &[u8]) -> String {
+fn checksum(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|b| format!("{b:02x}")).collect()
 }
 
 /// Returns an archive of `state` with the checksums of `summed`.
 pub(crate) fn archive(state: &[u8], summed: &[u8]) -> Vec<u8> {
-    let sums = format!("{}  meta.json\n{}  state.bin\n", sum(META), sum(summed));
+    let sums = format!("{}  meta.json\n{}  state.bin\n", checksum(META), checksum(summed));
     let mut tar = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
     for (name, bytes) in [("meta.json", META), ("state.bin", state), ("SHA256SUMS", sums.as_bytes())] {
         let mut header = tar::Header::new_gnu();
@@ -41,8 +41,8 @@ fn a_saved_snapshot_is_verified_inspected_and_restored_byte_for_byte() {
     assert_eq!(fs::read(dir.path().join("b.snap")).expect("read"), bytes);
     let output = run(&server, dir.path(), &["snapshot", "inspect", "b.snap", "--json"]);
     assert_code(&output, 0);
-    let told: serde_json::Value = serde_json::from_str(&stdout(&output)).expect("json");
-    assert_eq!((&told["index"], &told["state_sha256"]), (&508.into(), &sum(&state).into()));
+    let reported: serde_json::Value = serde_json::from_str(&stdout(&output)).expect("json");
+    assert_eq!((&reported["index"], &reported["state_sha256"]), (&508.into(), &checksum(&state).into()));
 
     server.with(|s| s.snapshot.clear());
     let output = run(&server, dir.path(), &["snapshot", "restore", "b.snap"]);
@@ -54,7 +54,7 @@ fn a_saved_snapshot_is_verified_inspected_and_restored_byte_for_byte() {
 }
 
 /// Returns a small archive with a file name of 64 MiB, compressed to some KB.
-fn long_name() -> Vec<u8> {
+fn long_name_archive() -> Vec<u8> {
     let mut tar = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(tar::EntryType::GNULongName);
@@ -66,14 +66,14 @@ fn long_name() -> Vec<u8> {
 }
 
 #[test]
-fn damaged_and_cut_snapshots_are_neither_saved_nor_restored() {
+fn damaged_and_truncated_snapshots_are_neither_saved_nor_restored() {
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("directory"));
     let mut cut = archive(b"the state", b"the state");
     cut.truncate(cut.len() - 4);
     for (bytes, reason) in [
         (archive(b"the state", b"other bytes"), "damaged"),
         (cut, "incomplete"),
-        (long_name(), "is not part of a snapshot"),
+        (long_name_archive(), "is not part of a snapshot"),
         (b"nonsense".to_vec(), "not a snapshot"),
     ] {
         server.with(|s| s.snapshot = bytes.clone());
@@ -83,7 +83,7 @@ fn damaged_and_cut_snapshots_are_neither_saved_nor_restored() {
         assert_eq!(fs::read_dir(dir.path()).expect("list").count(), 0, "a file was left");
         fs::write(dir.path().join("b.snap"), &bytes).expect("write");
         assert_code(&run(&server, dir.path(), &["snapshot", "restore", "b.snap", "--yes"]), 4);
-        assert!(server.with(|s| s.seen.iter().all(|r| !r.starts_with("PUT"))), "it was sent to the server");
+        assert!(server.with(|s| s.requests.iter().all(|r| !r.starts_with("PUT"))), "it was sent to the server");
         fs::remove_file(dir.path().join("b.snap")).expect("remove");
     }
 }

@@ -7,7 +7,7 @@ use super::{
 use std::{path::Path, process::Command};
 
 /// Runs a command at a terminal with this many columns, and returns the text that appears there.
-fn types(server: &Server, columns: u32, environment: &[(&str, &str)], line: &str) -> String {
+fn run_at_terminal(server: &Server, columns: u32, environment: &[(&str, &str)], line: &str) -> String {
     let program = env!("CARGO_BIN_EXE_konsulctl");
     let line = format!("stty cols {columns} 2>/dev/null; {}", line.replace("konsulctl", program));
     let mut command = Command::new("script");
@@ -22,26 +22,26 @@ fn types(server: &Server, columns: u32, environment: &[(&str, &str)], line: &str
 fn the_members_fit_a_terminal_and_only_problems_have_a_colour() {
     let server = Server::start();
     for columns in [80, 100] {
-        let shown = types(&server, columns, &[], "konsulctl cluster status");
+        let shown = run_at_terminal(&server, columns, &[], "konsulctl cluster status");
         let width = shown.lines().map(|line| line.chars().count()).max().unwrap_or(0);
         assert!(width <= columns as usize, "{width} of {columns}:\n{shown}");
         assert!(shown.contains("n1    ") && shown.contains("alive") && !shown.contains('\x1b'), "{shown}");
         assert!(shown.contains("STATE") && !shown.contains("  HTTP  "), "{shown}");
     }
-    assert!(types(&server, 80, &[], "konsulctl cluster status --wide").contains("  HTTP  "));
+    assert!(run_at_terminal(&server, 80, &[], "konsulctl cluster status --wide").contains("  HTTP  "));
 
     server.with(|s| s.is_leaderless = true);
-    let shown = types(&server, 80, &[], "konsulctl cluster status");
+    let shown = run_at_terminal(&server, 80, &[], "konsulctl cluster status");
     assert!(shown.contains("\x1b[") && shown.contains("1 of 3 nodes reachable"), "{shown}");
-    let plain = types(&server, 80, &[("NO_COLOR", "1")], "konsulctl cluster status");
+    let plain = run_at_terminal(&server, 80, &[("NO_COLOR", "1")], "konsulctl cluster status");
     assert!(!plain.contains('\x1b') && plain.contains("down"), "{plain}");
 }
 
 #[test]
 fn a_waiting_command_names_its_reason_at_a_terminal() {
     let server = Server::start();
-    server.with(|s| (s.holds, s.is_leaderless) = (true, true));
-    let shown = types(&server, 80, &[], "konsulctl --timeout 4s kv put a 1");
+    server.with(|s| (s.waits_for_leader, s.is_leaderless) = (true, true));
+    let shown = run_at_terminal(&server, 80, &[], "konsulctl --timeout 4s kv put a 1");
     let lines: Vec<&str> = shown.lines().filter(|line| line.starts_with("waiting")).collect();
     assert_eq!(lines.len(), 1, "{shown}");
     assert!(lines[0].starts_with("waiting for a leader, for up to 4s: 1 of 3 nodes reachable"), "{shown}");
@@ -49,7 +49,7 @@ fn a_waiting_command_names_its_reason_at_a_terminal() {
 }
 
 /// Returns bash's completions of the last word.
-fn completes(server: &Server, dir: &Path, words: &[&str]) -> Vec<String> {
+fn completions(server: &Server, dir: &Path, words: &[&str]) -> Vec<String> {
     let script = "source <(\"$KONSULCTL\" completion bash)
         konsulctl() { \"$KONSULCTL\" \"$@\"; }
         COMP_WORDS=(\"$@\") COMP_CWORD=$(($# - 1)) COMP_TYPE=9
@@ -70,12 +70,12 @@ fn completes(server: &Server, dir: &Path, words: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn a_shell_offers_commands_keys_and_nodes() {
+fn shell_completion_offers_commands_keys_and_nodes() {
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("directory"));
     for key in ["app/color", "app/size", "app/db/host", "other"] {
         server.put(key, b"1");
     }
-    let offered = |words: &[&str]| completes(&server, dir.path(), words);
+    let offered = |words: &[&str]| completions(&server, dir.path(), words);
     assert_eq!(offered(&["konsulctl", "kv", "ge"]), ["get"]);
     assert_eq!(offered(&["konsulctl", "kv", "get", "app/"]), ["app/color", "app/db/", "app/size"]);
     assert_eq!(offered(&["konsulctl", "cluster", "remove", "n"]), ["n1", "n2", "n3"]);

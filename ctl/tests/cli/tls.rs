@@ -13,7 +13,7 @@ fn pem(path: &Path) -> Vec<u8> {
 }
 
 #[test]
-fn a_nodes_certificate_is_signed_by_the_authority_and_names_the_node() {
+fn a_node_certificate_is_signed_by_the_ca_and_names_the_node() {
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("directory"));
     assert_code(&run(&server, dir.path(), &["tls", "ca", "--dir", "pki", "--name", "Test CA"]), 0);
     let args = ["tls", "node", "--name", "n1", "--dir", "pki", "--san", "n1.example.org", "--san", "10.0.0.1"];
@@ -52,7 +52,7 @@ fn a_nodes_certificate_is_signed_by_the_authority_and_names_the_node() {
 }
 
 #[test]
-fn keys_are_their_owners_alone_and_never_overwritten() {
+fn private_keys_are_owner_only_and_never_overwritten() {
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("directory"));
     for (args, file, key) in
         [(vec!["tls", "ca"], "ca.pem", "ca-key.pem"), (vec!["tls", "node", "--name", "n1"], "n1.pem", "n1-key.pem")]
@@ -77,7 +77,7 @@ fn keys_are_their_owners_alone_and_never_overwritten() {
 }
 
 #[test]
-fn a_missing_authority_is_explained() {
+fn a_missing_ca_is_explained() {
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("directory"));
     let output = run(&server, dir.path(), &["tls", "node", "--name", "n1"]);
     assert_code(&output, 1);

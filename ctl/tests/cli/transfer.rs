@@ -38,7 +38,7 @@ fn an_export_can_be_imported_into_another_cluster() {
     assert_code(&output, 0);
     assert_eq!(stdout(&output), "2003 keys imported\n");
     assert_eq!(content(&from), content(&to));
-    let batches = to.with(|s| s.seen.iter().filter(|r| r.starts_with("PUT /v1/batch")).count());
+    let batches = to.with(|s| s.requests.iter().filter(|r| r.starts_with("PUT /v1/batch")).count());
     assert!((4..=10).contains(&batches), "{batches} batches for 2003 keys");
 }
 
@@ -69,8 +69,8 @@ fn an_interrupted_import_continues_at_the_same_entry() {
     });
     let output = run(&server, dir.path(), &["kv", "import", "f", "--batch", "100", "--resume", "--json"]);
     assert_code(&output, 0);
-    let told: serde_json::Value = serde_json::from_str(&stdout(&output)).expect("json");
-    assert_eq!(told, serde_json::json!({"imported": 700, "skipped": 300}));
+    let reported: serde_json::Value = serde_json::from_str(&stdout(&output)).expect("json");
+    assert_eq!(reported, serde_json::json!({"imported": 700, "skipped": 300}));
     let keys = content(&server);
     assert_eq!((keys.len(), keys[0].0.as_str(), keys[0].2), (700, "k/00300", 300));
     assert!(!dir.path().join("f.import-state").exists(), "nothing is left to resume");
@@ -105,7 +105,7 @@ fn an_import_is_never_resumed_in_another_file() {
 }
 
 #[test]
-fn the_later_line_of_a_key_wins_though_batches_go_together() {
+fn the_later_line_of_a_key_wins_despite_concurrent_batches() {
     let (server, dir) = set_up();
     let text: String = (0..200).map(|n| format!("{{\"key\":\"k/{}\",\"flags\":{n}}}\n", n % 10)).collect();
     fs::write(dir.path().join("f"), text).expect("write");
@@ -128,13 +128,13 @@ fn a_damaged_entry_is_named_and_the_entries_before_it_are_kept() {
 }
 
 #[test]
-fn an_answer_that_is_cut_off_leaves_no_export_behind() {
+fn a_truncated_response_leaves_no_export_file() {
     let (server, dir) = set_up();
     for n in 0..10 {
         server.put(&format!("k/{n}"), b"v");
     }
     fs::write(dir.path().join("old"), "old").expect("write");
-    server.with(|s| s.cuts_answers = true);
+    server.with(|s| s.truncates_responses = true);
     let output = run(&server, dir.path(), &["kv", "export", "--output", "old"]);
     assert_code(&output, 1);
     assert!(stderr(&output).contains("incomplete"), "{}", stderr(&output));

@@ -12,7 +12,7 @@ use tempfile::{TempDir, tempdir};
 struct Watch {
     child: Child,
     lines: BufReader<ChildStdout>,
-    notes: BufReader<ChildStderr>,
+    stderr: BufReader<ChildStderr>,
     _dir: TempDir,
 }
 
@@ -23,8 +23,8 @@ impl Watch {
         command.args(["kv", "watch"]).args(args).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("run");
         let lines = BufReader::new(child.stdout.take().expect("stdout"));
-        let notes = BufReader::new(child.stderr.take().expect("stderr"));
-        Self { child, lines, notes, _dir: dir }
+        let stderr = BufReader::new(child.stderr.take().expect("stderr"));
+        Self { child, lines, stderr, _dir: dir }
     }
 
     fn line(&mut self) -> String {
@@ -34,16 +34,16 @@ impl Watch {
     }
 
     /// Returns the next line of stderr.
-    fn note(&mut self) -> String {
+    fn stderr_line(&mut self) -> String {
         let mut line = String::new();
-        self.notes.read_line(&mut line).expect("read a note");
+        self.stderr.read_line(&mut line).expect("read a note");
         line.trim_end().to_owned()
     }
 
     /// Returns the exit code and the remaining lines of stderr.
     fn end(mut self) -> (Option<i32>, String) {
         let mut notes = String::new();
-        self.notes.read_to_string(&mut notes).expect("read the notes");
+        self.stderr.read_to_string(&mut notes).expect("read the notes");
         (self.child.wait().expect("wait").code(), notes)
     }
 }
@@ -79,18 +79,18 @@ fn a_prefix_is_watched_in_json_and_once_ends_after_the_next_change() {
 }
 
 #[test]
-fn a_watch_outlives_an_index_that_goes_back_and_a_lost_leader() {
+fn a_watch_survives_an_index_reset_and_a_lost_leader() {
     let server = Server::start();
     server.put("p/a", b"1");
     let mut watch = Watch::start(&server, &["--prefix", "p/"]);
     assert_eq!(watch.line(), "present p/a 11 1");
     // The blocking query must arrive before the leader is lost.
-    server.until(|s| s.seen.iter().any(|r| r.contains("index=11")));
+    server.wait_until(|s| s.requests.iter().any(|r| r.contains("index=11")));
     server.with(|s| s.is_leaderless = true);
     server.put("p/b", b"2");
     assert_eq!(watch.line(), "set p/b 12 2");
-    let told = watch.note();
-    assert!(told.contains("No cluster leader; trying again in 100ms"), "{told}");
+    let reported = watch.stderr_line();
+    assert!(reported.contains("No cluster leader; trying again in 100ms"), "{reported}");
     // The state is restored to an older one.
     server.with(|s| {
         s.is_leaderless = false;
@@ -108,7 +108,7 @@ fn a_watch_outlives_an_index_that_goes_back_and_a_lost_leader() {
 fn a_watch_of_a_key_with_a_leading_slash_names_the_key_that_was_meant() {
     let server = Server::start();
     let mut watch = Watch::start(&server, &["/app/color"]);
-    assert_eq!(watch.note(), "no key begins with '/app/color'; did you mean 'app/color'?");
+    assert_eq!(watch.stderr_line(), "no key begins with '/app/color'; did you mean 'app/color'?");
     watch.child.kill().expect("kill");
     watch.end();
 }

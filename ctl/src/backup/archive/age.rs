@@ -11,7 +11,7 @@ use super::{
 use crate::{
     backup_conf::{BACKUP_OPTIONS, BackupConf},
     checksum::short_hash,
-    exit::{Exit, Stopped, unmet},
+    exit::{Exit, ExitError, unmet},
     file::Scratch,
     precondition,
 };
@@ -29,7 +29,7 @@ use std::{
 
 const PROGRAM: &str = "age";
 /// The first bytes of every file that `age` encrypted.
-const HEAD: &[u8] = b"age-encryption.org/";
+const MAGIC: &[u8] = b"age-encryption.org/";
 /// Suffix of the name of an encrypted archive.
 pub(crate) const SUFFIX: &str = ".age";
 
@@ -67,13 +67,13 @@ fn spawn(command: &mut Command) -> anyhow::Result<Child> {
 }
 
 /// Returns whether `age` succeeded, and the first line of its messages.
-fn ended(mut child: Child) -> anyhow::Result<(bool, String)> {
-    let mut said = String::new();
+fn wait_for_exit(mut child: Child) -> anyhow::Result<(bool, String)> {
+    let mut text = String::new();
     if let Some(mut stderr) = child.stderr.take() {
-        stderr.read_to_string(&mut said).context("read what age says")?;
+        stderr.read_to_string(&mut text).context("read what age says")?;
     }
     let status = child.wait().context("wait for age")?;
-    let first = said.lines().next().unwrap_or_default().trim_start_matches("age: ").to_owned();
+    let first = text.lines().next().unwrap_or_default().trim_start_matches("age: ").to_owned();
     Ok((status.success(), first))
 }
 
@@ -93,7 +93,7 @@ impl KeyFile {
         let text = text::to_utf8(&bytes).with_context(read)?;
         // An identity that is itself encrypted is binary.
         let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-        let text = if text.starts_with(HEAD) { text.to_vec() } else { lines.collect::<Vec<_>>().join(&b'\n') };
+        let text = if text.starts_with(MAGIC) { text.to_vec() } else { lines.collect::<Vec<_>>().join(&b'\n') };
         // The content of a pipe has already been consumed, so `age` cannot read it again.
         if text == bytes && file.metadata().with_context(read)?.is_file() {
             return Ok(Self { path: path.to_owned(), _decoded: None });
@@ -125,12 +125,12 @@ impl Recipients {
 
     /// Returns the recipients of everything that is written to a backup destination: these, or else those of the daily backup.
     pub(crate) fn or_configured(&self) -> anyhow::Result<Self> {
-        if self.is_unspecified() { Self::intended(&BackupConf::read()) } else { Ok(self.clone()) }
+        if self.is_unspecified() { Self::configured_strictly(&BackupConf::read()) } else { Ok(self.clone()) }
     }
 
     /// Returns whether the command line leaves the encryption to the settings.
     pub(crate) fn is_unspecified(&self) -> bool {
-        self.is_nobody() && !self.no_encryption
+        self.is_empty() && !self.no_encryption
     }
 
     pub(crate) fn add(&mut self, recipient: String) {
@@ -147,10 +147,10 @@ impl Recipients {
     }
 
     /// Like `configured`, but a mistyped option for encryption is an error, so that nothing is written in plain form.
-    fn intended(conf: &BackupConf) -> anyhow::Result<Self> {
+    fn configured_strictly(conf: &BackupConf) -> anyhow::Result<Self> {
         let found = Self::configured(conf);
         let options = conf.value(BACKUP_OPTIONS).unwrap_or_default();
-        if found.is_nobody() && ["recip", "age1", "ssh-"].iter().any(|part| options.contains(part)) {
+        if found.is_empty() && ["recip", "age1", "ssh-"].iter().any(|part| options.contains(part)) {
             return Err(unmet(format!(
                 "{BACKUP_OPTIONS} is meant to encrypt, but has neither --recipient nor --recipients-file; correct it"
             )));
@@ -158,7 +158,7 @@ impl Recipients {
         Ok(found)
     }
 
-    pub(crate) fn is_nobody(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.recipients.is_empty() && self.files.is_empty()
     }
 
@@ -169,7 +169,7 @@ impl Recipients {
     }
 
     /// Encrypts everything that is written to the returned value into this file.
-    pub(crate) fn encrypt(&self, to: fs::File) -> anyhow::Result<Encrypting> {
+    pub(crate) fn encrypt(&self, to: fs::File) -> anyhow::Result<Encryptor> {
         // `age` would repeat it in its error, which the cluster shows to others.
         if self.recipients.iter().any(|recipient| recipient.starts_with("AGE-SECRET-KEY-")) {
             return Err(unmet("a recipient is a private key; name its public part, which `age-keygen -y` prints"));
@@ -180,18 +180,18 @@ impl Recipients {
         let files: Vec<KeyFile> = self.files.iter().map(|path| KeyFile::open(path)).collect::<anyhow::Result<_>>()?;
         command.args(files.iter().flat_map(|file| option("--recipients-file", &file.path)));
         command.stdin(Stdio::piped()).stdout(to).stderr(Stdio::piped());
-        Ok(Encrypting { child: spawn(&mut command)?, _files: files })
+        Ok(Encryptor { child: spawn(&mut command)?, _files: files })
     }
 }
 
 /// A running `age` process that encrypts.
-pub(crate) struct Encrypting {
+pub(crate) struct Encryptor {
     child: Child,
     /// `age` reads these files after it has started, so they must be kept.
     _files: Vec<KeyFile>,
 }
 
-impl Encrypting {
+impl Encryptor {
     pub(crate) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
         let stdin = self.child.stdin.as_mut().context("age does not accept more input")?;
         match stdin.write_all(bytes) {
@@ -205,19 +205,19 @@ impl Encrypting {
     /// Closes the input, and waits until everything is encrypted.
     pub(crate) fn finish(mut self) -> anyhow::Result<()> {
         drop(self.child.stdin.take());
-        match ended(self.child)? {
+        match wait_for_exit(self.child)? {
             (true, _) => Ok(()),
-            (false, said) => bail!("age could not encrypt: {said}; nothing was saved"),
+            (false, text) => bail!("age could not encrypt: {text}; nothing was saved"),
         }
     }
 }
 
 /// Copies the whole stream if its first bytes are those of an archive. Another stream might never end.
-fn copied(mut from: fs::File, name: &str) -> anyhow::Result<Scratch> {
+fn spool_archive(mut from: fs::File, name: &str) -> anyhow::Result<Scratch> {
     let mut first = Vec::new();
     (&mut from).take(FIRST_BYTES).read_to_end(&mut first)?;
-    if !first.starts_with(HEAD) {
-        Format::of(&first, name)?;
+    if !first.starts_with(MAGIC) {
+        Format::detect(&first, name)?;
     }
     let mut scratch = Scratch::create()?;
     scratch.write(&first)?;
@@ -227,10 +227,10 @@ fn copied(mut from: fs::File, name: &str) -> anyhow::Result<Scratch> {
 
 /// An archive that can be read: a named file, or a fetched or decrypted one without a name.
 #[derive(Debug)]
-pub(crate) struct Readable {
+pub(crate) struct ArchiveFile {
     /// The name for messages.
     name: String,
-    place: BackingFile,
+    backing: BackingFile,
 }
 
 #[derive(Debug)]
@@ -242,10 +242,10 @@ enum BackingFile {
 /// Number of first bytes that identify a stream before all of it is copied.
 const FIRST_BYTES: u64 = 32;
 
-impl Readable {
+impl ArchiveFile {
     /// Opens a file that can be read more than once, and at any position.
     pub(crate) fn file(path: &Path) -> Self {
-        Self { name: path.display().to_string(), place: BackingFile::File(path.to_owned()) }
+        Self { name: path.display().to_string(), backing: BackingFile::File(path.to_owned()) }
     }
 
     /// Opens an argument of the user: a file, a pipe, or `-` for standard input.
@@ -258,9 +258,9 @@ impl Readable {
         let is_file = file.metadata().with_context(|| format!("open {name}"))?.is_file();
         match (is_file, is_stdin) {
             (true, false) => Ok(Self::file(path)),
-            (true, true) => Ok(Self::scratch(name, Scratch::of(file))),
+            (true, true) => Ok(Self::scratch(name, Scratch::from_file(file))),
             (false, _) => {
-                let scratch = copied(file, &name).with_context(|| format!("read {name}"))?;
+                let scratch = spool_archive(file, &name).with_context(|| format!("read {name}"))?;
                 Ok(Self::scratch(name, scratch))
             }
         }
@@ -268,11 +268,11 @@ impl Readable {
 
     /// Wraps a temporary file with the content of `name`.
     pub(crate) fn scratch(name: String, scratch: Scratch) -> Self {
-        Self { name, place: BackingFile::Scratch(scratch) }
+        Self { name, backing: BackingFile::Scratch(scratch) }
     }
 
     /// Sets the name for messages, because that of a temporary file says nothing.
-    pub(crate) fn called(self, name: String) -> Self {
+    pub(crate) fn with_name(self, name: String) -> Self {
         Self { name, ..self }
     }
 
@@ -285,12 +285,12 @@ impl Readable {
         let mut head = Vec::new();
         let file = fs::File::open(self.path()).with_context(|| format!("open {}", self.name))?;
         file.take(format::HEAD_BYTES).read_to_end(&mut head).with_context(|| format!("read {}", self.name))?;
-        Format::of(&head, &self.name)
+        Format::detect(&head, &self.name)
     }
 
     /// Returns the path by which this process can read the archive.
     pub(crate) fn path(&self) -> PathBuf {
-        match &self.place {
+        match &self.backing {
             BackingFile::File(path) => path.clone(),
             BackingFile::Scratch(scratch) => scratch.path(),
         }
@@ -298,7 +298,7 @@ impl Readable {
 
     /// Adds an argument to the command: the path by which it can read the archive.
     pub(crate) fn pass_to(&self, command: &mut Command) -> anyhow::Result<()> {
-        match &self.place {
+        match &self.backing {
             BackingFile::File(path) => command.arg(path),
             BackingFile::Scratch(scratch) => command.arg("/dev/stdin").stdin(scratch.handle()?),
         };
@@ -310,8 +310,8 @@ impl Readable {
         let read = || format!("read {}", self.name);
         let mut head = Vec::new();
         let file = fs::File::open(self.path()).with_context(read)?;
-        file.take(HEAD.len().try_into().unwrap_or(0)).read_to_end(&mut head).with_context(read)?;
-        if head != HEAD {
+        file.take(MAGIC.len().try_into().unwrap_or(0)).read_to_end(&mut head).with_context(read)?;
+        if head != MAGIC {
             return Ok(self);
         }
         let Some(identity) = &identity.identity else {
@@ -325,17 +325,17 @@ impl Readable {
         let identity = KeyFile::open(identity)?;
         command.arg("--decrypt").arg("--identity").arg(&identity.path);
         command.stdin(fs::File::open(self.path()).with_context(read)?).stdout(plain.handle()?).stderr(Stdio::piped());
-        match ended(spawn(&mut command)?)? {
-            (true, _) => Ok(Self { name: self.name, place: BackingFile::Scratch(plain) }),
-            (false, said) if said.contains(&format!("reading \"{}\"", identity.path.display())) => {
-                Err(unmet(format!("the file of --identity has no valid private key: {said}")))
+        match wait_for_exit(spawn(&mut command)?)? {
+            (true, _) => Ok(Self { name: self.name, backing: BackingFile::Scratch(plain) }),
+            (false, message) if message.contains(&format!("reading \"{}\"", identity.path.display())) => {
+                Err(unmet(format!("the file of --identity has no valid private key: {message}")))
             }
-            (false, said) => {
+            (false, message) => {
                 let text = format!(
-                    "{} cannot be decrypted: {said}; it is damaged, or encrypted for another identity",
+                    "{} cannot be decrypted: {message}; it is damaged, or encrypted for another identity",
                     self.name
                 );
-                Err(Stopped::because(Exit::Damaged, text))
+                Err(ExitError::with_code(Exit::Damaged, text))
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Log segments as files of a directory, and bundles: many old segments in one compressed tar file.
 
-use super::age::{Identity, Readable};
-use crate::exit::{Exit, Stopped};
+use super::age::{ArchiveFile, Identity};
+use crate::exit::{Exit, ExitError};
 use anyhow::Context as _;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use konsul_api::number::to_u64;
@@ -12,7 +12,7 @@ use std::{
 };
 
 /// Decrypts a segment, and puts it into the directory under its own name.
-pub(crate) fn keep(file: Readable, name: &str, dir: &Path, identity: &Identity) -> anyhow::Result<()> {
+pub(crate) fn extract_segment(file: ArchiveFile, name: &str, dir: &Path, identity: &Identity) -> anyhow::Result<()> {
     let name = name.rsplit('/').next().unwrap_or(name);
     let to = dir.join(name.strip_suffix(super::age::SUFFIX).unwrap_or(name));
     let file = file.decrypted(identity)?;
@@ -20,8 +20,9 @@ pub(crate) fn keep(file: Readable, name: &str, dir: &Path, identity: &Identity) 
 }
 
 /// Unpacks all segments of a bundle into the directory.
-pub(crate) fn unpack(bundle: &Readable, dir: &Path, identity: &Identity) -> anyhow::Result<()> {
-    let damaged = |error: io::Error| Stopped::because(Exit::Damaged, format!("{} is damaged: {error}", bundle.name()));
+pub(crate) fn unpack(bundle: &ArchiveFile, dir: &Path, identity: &Identity) -> anyhow::Result<()> {
+    let damaged =
+        |error: io::Error| ExitError::with_code(Exit::Damaged, format!("{} is damaged: {error}", bundle.name()));
     let file = fs::File::open(bundle.path()).with_context(|| format!("read {}", bundle.name()))?;
     let mut archive = tar::Archive::new(GzDecoder::new(io::BufReader::new(file)));
     for entry in archive.entries().map_err(damaged)? {
@@ -34,7 +35,7 @@ pub(crate) fn unpack(bundle: &Readable, dir: &Path, identity: &Identity) -> anyh
         let mut out =
             fs::OpenOptions::new().write(true).create_new(true).open(&packed).context("write a log segment")?;
         io::copy(&mut entry, &mut out).map_err(damaged)?;
-        keep(Readable::file(&packed), name, dir, identity)?;
+        extract_segment(ArchiveFile::file(&packed), name, dir, identity)?;
         fs::remove_file(&packed).context("write a log segment")?;
     }
     Ok(())
@@ -48,7 +49,7 @@ impl<W: Write> Bundle<W> {
         Self(tar::Builder::new(GzEncoder::new(out, Compression::default())))
     }
 
-    pub(crate) fn add(&mut self, name: &str, file: &Readable) -> anyhow::Result<()> {
+    pub(crate) fn add(&mut self, name: &str, file: &ArchiveFile) -> anyhow::Result<()> {
         let bytes = fs::read(file.path()).with_context(|| format!("read {}", file.name()))?;
         let mut header = tar::Header::new_gnu();
         header.set_size(to_u64(bytes.len()));

@@ -2,10 +2,10 @@
 //!
 //! This module does not interpret the bytes of the state.
 
-use super::age::Readable;
+use super::age::ArchiveFile;
 use crate::{
     checksum::Checksum,
-    exit::{Exit, Stopped},
+    exit::{Exit, ExitError},
 };
 use anyhow::Context as _;
 use serde::Deserialize;
@@ -16,10 +16,10 @@ use std::{
 };
 
 /// Larger than any `meta.json` or `SHA256SUMS`. The limit keeps a damaged archive from exhausting the memory.
-const SMALL_BYTES_MAX: u64 = 1024 * 1024;
+const METADATA_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The files of an archive.
-const MEMBERS: [&str; 3] = ["meta.json", "state.bin", "SHA256SUMS"];
+const FILE_NAMES: [&str; 3] = ["meta.json", "state.bin", "SHA256SUMS"];
 
 /// The fields of `meta.json` that are printed.
 #[derive(Debug, Deserialize)]
@@ -49,21 +49,21 @@ pub(crate) struct Archive {
 }
 
 /// Reads the whole archive and compares the checksums.
-pub(crate) fn verify(archive: &Readable) -> anyhow::Result<Archive> {
+pub(crate) fn verify(archive: &ArchiveFile) -> anyhow::Result<Archive> {
     let name = archive.name();
     let open = || format!("open {name}");
     let file = fs::File::open(archive.path()).with_context(open)?;
     let file_bytes = file.metadata().with_context(open)?.len();
-    let damaged = |why: String| Stopped::because(Exit::Damaged, format!("{name}{why}"));
-    let members = members(file).map_err(|e| damaged(format!(" is not a snapshot, or it is incomplete: {e}")))?;
-    let meta = compare(&members, "meta.json").map_err(damaged)?;
-    let state = compare(&members, "state.bin").map_err(damaged)?;
-    let told: Meta = serde_json::from_slice(&meta.head).map_err(|e| damaged(format!(": read meta.json: {e}")))?;
+    let damaged = |why: String| ExitError::with_code(Exit::Damaged, format!("{name}{why}"));
+    let members = read_entries(file).map_err(|e| damaged(format!(" is not a snapshot, or it is incomplete: {e}")))?;
+    let meta = verified_entry(&members, "meta.json").map_err(damaged)?;
+    let state = verified_entry(&members, "state.bin").map_err(damaged)?;
+    let reported: Meta = serde_json::from_slice(&meta.head).map_err(|e| damaged(format!(": read meta.json: {e}")))?;
     Ok(Archive {
-        id: told.id,
-        index: told.index,
-        term: told.term,
-        version: told.version,
+        id: reported.id,
+        index: reported.index,
+        term: reported.term,
+        version: reported.version,
         state_bytes: state.bytes,
         file_bytes,
         state_sha256: state.sha256.clone(),
@@ -71,14 +71,14 @@ pub(crate) fn verify(archive: &Readable) -> anyhow::Result<Archive> {
 }
 
 /// A file in the archive.
-struct Member {
+struct TarEntry {
     sha256: String,
     bytes: u64,
     /// The content, if the file is small.
     head: Vec<u8>,
 }
 
-fn members(file: fs::File) -> io::Result<BTreeMap<String, Member>> {
+fn read_entries(file: fs::File) -> io::Result<BTreeMap<String, TarEntry>> {
     let bad = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     let mut tar = tar::Archive::new(flate2::read::GzDecoder::new(io::BufReader::new(file)));
     let mut members = BTreeMap::new();
@@ -87,31 +87,31 @@ fn members(file: fs::File) -> io::Result<BTreeMap<String, Member>> {
     for entry in tar.entries()?.raw(true) {
         let mut entry = entry?;
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        if !entry.header().entry_type().is_file() || !MEMBERS.contains(&name.as_str()) {
+        if !entry.header().entry_type().is_file() || !FILE_NAMES.contains(&name.as_str()) {
             return Err(bad(format!("{name:?} is not part of a snapshot")));
         }
         let mut head = Vec::new();
         if name != "state.bin" {
-            (&mut entry).take(SMALL_BYTES_MAX).read_to_end(&mut head)?;
+            (&mut entry).take(METADATA_BYTES_MAX).read_to_end(&mut head)?;
         }
         let mut sum = Checksum::default();
         sum.write_all(&head)?;
         io::copy(&mut entry, &mut sum)?;
-        let member = Member { bytes: sum.bytes(), sha256: sum.into_hex(), head };
+        let member = TarEntry { bytes: sum.bytes(), sha256: sum.into_hex(), head };
         if members.insert(name.clone(), member).is_some() {
             return Err(bad(format!("{name} appears twice")));
         }
     }
     // The checksum in the gzip trailer is compared only at the end of the stream, after tar's end marker and its padding.
-    let padding = io::copy(&mut tar.into_inner().take(SMALL_BYTES_MAX + 1), &mut io::sink())?;
-    if padding > SMALL_BYTES_MAX {
+    let padding = io::copy(&mut tar.into_inner().take(METADATA_BYTES_MAX + 1), &mut io::sink())?;
+    if padding > METADATA_BYTES_MAX {
         return Err(bad("there is data after its files".to_owned()));
     }
     Ok(members)
 }
 
 /// Returns the entry if its checksum is the expected one, or else what is wrong with the archive.
-fn compare<'a>(members: &'a BTreeMap<String, Member>, member: &str) -> Result<&'a Member, String> {
+fn verified_entry<'a>(members: &'a BTreeMap<String, TarEntry>, member: &str) -> Result<&'a TarEntry, String> {
     let missing = |member| format!(" is not a snapshot: it has no {member}");
     let found = members.get(member).ok_or_else(|| missing(member))?;
     let sums = members.get("SHA256SUMS").ok_or_else(|| missing("SHA256SUMS"))?;

@@ -19,7 +19,7 @@ pub(crate) fn path() -> Option<PathBuf> {
     Some(file::state_home()?.join("konsul-copies.key"))
 }
 
-fn printed_by(command: &mut Command) -> anyhow::Result<String> {
+fn stdout_of(command: &mut Command) -> anyhow::Result<String> {
     let output = command.output().with_context(|| format!("run {PROGRAM}"))?;
     ensure!(output.status.success(), "{PROGRAM} ended with {}", output.status);
     Ok(String::from_utf8(output.stdout)?)
@@ -29,7 +29,7 @@ fn printed_by(command: &mut Command) -> anyhow::Result<String> {
 pub(crate) fn recipient() -> anyhow::Result<String> {
     let path = path().context("neither XDG_STATE_HOME nor HOME is set")?;
     if !path.exists() {
-        let key = printed_by(&mut Command::new(PROGRAM))?;
+        let key = stdout_of(&mut Command::new(PROGRAM))?;
         let create = || {
             let dir = file::parent(&path);
             fs::create_dir_all(dir)?;
@@ -45,5 +45,5 @@ pub(crate) fn recipient() -> anyhow::Result<String> {
         };
         create().with_context(|| format!("create {}", path.display()))?;
     }
-    Ok(printed_by(Command::new(PROGRAM).arg("-y").arg(&path))?.trim().to_owned())
+    Ok(stdout_of(Command::new(PROGRAM).arg("-y").arg(&path))?.trim().to_owned())
 }

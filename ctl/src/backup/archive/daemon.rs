@@ -2,8 +2,8 @@
 //!
 //! Both binaries are in the same package and directory. Only the daemon knows the format.
 
-use super::age::Readable;
-use crate::exit::{Exit, Stopped, unmet};
+use super::age::ArchiveFile;
+use crate::exit::{Exit, ExitError, unmet};
 use anyhow::Context as _;
 use konsul_api::archive::ArchiveInfo;
 use serde::de::DeserializeOwned;
@@ -12,7 +12,7 @@ use std::{
     process::Command,
 };
 
-const PROGRAM: &str = "konsuld";
+const BINARY: &str = "konsuld";
 
 /// Where the daemon's binary is.
 #[derive(Debug, Clone, Default)]
@@ -22,9 +22,8 @@ pub(crate) struct Konsuld {
 
 impl Konsuld {
     fn path(&self) -> PathBuf {
-        let beside =
-            || std::env::current_exe().ok().map(|own| own.with_file_name(PROGRAM)).filter(|path| path.exists());
-        self.konsuld.clone().or_else(beside).unwrap_or_else(|| PathBuf::from(PROGRAM))
+        let beside = || std::env::current_exe().ok().map(|own| own.with_file_name(BINARY)).filter(|path| path.exists());
+        self.konsuld.clone().or_else(beside).unwrap_or_else(|| PathBuf::from(BINARY))
     }
 
     /// Returns a command of the daemon's binary. `config` is the node's configuration file [default: that of konsuld].
@@ -37,20 +36,20 @@ impl Konsuld {
     }
 
     /// Returns the command `konsuld archive WHAT FILE`.
-    pub(crate) fn archive(&self, what: &str, archive: &Readable) -> anyhow::Result<Command> {
+    pub(crate) fn archive_command(&self, what: &str, archive: &ArchiveFile) -> anyhow::Result<Command> {
         let mut command = self.command(None);
         archive.pass_to(command.args(["archive", what]))?;
         Ok(command)
     }
 
     /// Checks every byte of an archive and describes it.
-    pub(crate) fn inspect(&self, archive: &Readable) -> anyhow::Result<ArchiveInfo> {
-        answer(&mut self.archive("inspect", archive)?)
+    pub(crate) fn inspect(&self, archive: &ArchiveFile) -> anyhow::Result<ArchiveInfo> {
+        run_json(&mut self.archive_command("inspect", archive)?)
     }
 }
 
 /// Runs the daemon's binary. Returns its response, or its error message and exit code.
-pub(crate) fn answer<T: DeserializeOwned>(command: &mut Command) -> anyhow::Result<T> {
+pub(crate) fn run_json<T: DeserializeOwned>(command: &mut Command) -> anyhow::Result<T> {
     // It is in the same process group, so Ctrl-C ends both.
     let output = command.output();
     let program = Path::new(command.get_program()).display();
@@ -64,13 +63,16 @@ pub(crate) fn answer<T: DeserializeOwned>(command: &mut Command) -> anyhow::Resu
         return serde_json::from_slice(&output.stdout)
             .with_context(|| format!("{program} printed unexpected output; is it the same version?"));
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let said = said.trim().trim_start_matches("konsuld: ").to_owned();
+    let message = String::from_utf8_lossy(&output.stderr);
+    let message = message.trim().trim_start_matches("konsuld: ").to_owned();
     let exit = match output.status.code() {
         Some(3) => Exit::Precondition,
         Some(4) => Exit::Damaged,
         Some(5) => Exit::Unsupported,
         Some(_) | None => Exit::Failed,
     };
-    Err(Stopped::because(exit, if said.is_empty() { format!("{program} ended with {}", output.status) } else { said }))
+    Err(ExitError::with_code(
+        exit,
+        if message.is_empty() { format!("{program} ended with {}", output.status) } else { message },
+    ))
 }

@@ -1,6 +1,6 @@
 //! Detects the format of an archive by its first bytes.
 
-use crate::exit::{Exit, Stopped};
+use crate::exit::{Exit, ExitError};
 use konsul_api::archive::MAGIC;
 
 /// The format of an archive.
@@ -18,7 +18,7 @@ pub(crate) const HEAD_BYTES: u64 = 8;
 
 impl Format {
     /// Returns the format of a file with these first bytes. `name` appears in the error.
-    pub(crate) fn of(head: &[u8], name: &str) -> anyhow::Result<Self> {
+    pub(crate) fn detect(head: &[u8], name: &str) -> anyhow::Result<Self> {
         if head.starts_with(&MAGIC) {
             return Ok(Self::Konsul);
         }
@@ -27,6 +27,6 @@ impl Format {
         }
         let text =
             format!("{name} is neither an archive of Konsul nor a snapshot of Consul, or its first bytes are damaged");
-        Err(Stopped::because(Exit::Damaged, text))
+        Err(ExitError::with_code(Exit::Damaged, text))
     }
 }

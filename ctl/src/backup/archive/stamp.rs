@@ -7,7 +7,7 @@ use crate::checksum::Checksum;
 use std::fmt;
 
 /// Enough against accidents. A forger could rename the file anyway.
-const DIGITS: usize = 16;
+const CHECKSUM_DIGITS: usize = 16;
 
 /// Written as `BYTESxSUM`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,11 +18,11 @@ pub(crate) struct Stamp {
 
 impl Stamp {
     pub(crate) fn of(sum: Checksum) -> Self {
-        Self { bytes: sum.bytes(), sum: sum.into_hex().chars().take(DIGITS).collect() }
+        Self { bytes: sum.bytes(), sum: sum.into_hex().chars().take(CHECKSUM_DIGITS).collect() }
     }
 
     /// Returns `None` for a file of an earlier version.
-    pub(crate) fn in_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_file_name(name: &str) -> Option<Self> {
         name.rsplit('/').next()?.split(['-', '.']).find_map(|part| {
             let (bytes, sum) = part.split_once('x')?;
             Some(Self { bytes: bytes.parse().ok()?, sum: sum.to_owned() })

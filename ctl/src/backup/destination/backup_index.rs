@@ -1,20 +1,20 @@
 //! Archives of one cluster in a destination, and the log that continues them, identified by the names of the files.
 
-use super::listing::{self, Segment, Shelved};
+use super::listing::{self, Segment, StoredArchive};
 use konsul_api::{epoch::are_conflicting, time::rfc3339};
 use std::collections::BTreeSet;
 
 /// The clocks of successive leaders may have differed by this much, so segments up to this much later are read in any case.
-const SLACK_MS: u64 = 2 * 3600 * 1000;
+const CLOCK_SKEW_MS: u64 = 2 * 3600 * 1000;
 
 /// A side of a split cluster counts as given up if its newest file is this much older than an archive of the other side.
-const GIVEN_UP_MS: u64 = 24 * 3600 * 1000;
+const ABANDONED_AGE_MS: u64 = 24 * 3600 * 1000;
 
 /// The requested point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub(crate) enum RestoreTarget {
     /// The newest state that the destination contains.
-    Everything,
+    Latest,
     /// The state after this log entry.
     Index(u64),
     /// A time in milliseconds since 1970.
@@ -25,7 +25,7 @@ pub(crate) enum Wanted {
 #[derive(Debug)]
 pub(crate) struct BackupIndex {
     /// Sorted from newest to oldest.
-    archives: Vec<Shelved>,
+    archives: Vec<StoredArchive>,
     /// In the order of the log.
     segments: Vec<Segment>,
     /// The time of this host. Files with a later time are from a host whose clock was ahead.
@@ -34,7 +34,7 @@ pub(crate) struct BackupIndex {
 
 /// The segments that continue an archive up to the point in time.
 #[derive(Debug)]
-pub(crate) struct Log<'k> {
+pub(crate) struct SegmentChain<'k> {
     pub(crate) segments: Vec<&'k Segment>,
     /// The last entry that follows without a gap.
     end: u64,
@@ -42,7 +42,7 @@ pub(crate) struct Log<'k> {
 
 /// A period without gaps, of which every point in time can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Span {
+pub(crate) struct RestorableSpan {
     pub(crate) from_ms: u64,
     pub(crate) until_ms: u64,
     /// The log index of the archive with which the period begins.
@@ -52,7 +52,7 @@ pub(crate) struct Span {
 }
 
 /// Returns the ids of the clusters that have archives.
-pub(crate) fn clusters(archives: &[Shelved]) -> Vec<&str> {
+pub(crate) fn clusters(archives: &[StoredArchive]) -> Vec<&str> {
     let mut clusters: Vec<&str> = archives.iter().map(|archive| archive.cluster_id.as_str()).collect();
     clusters.sort_unstable();
     clusters.dedup();
@@ -61,7 +61,11 @@ pub(crate) fn clusters(archives: &[Shelved]) -> Vec<&str> {
 
 impl BackupIndex {
     /// Selects the files of one cluster from those of a destination.
-    pub(crate) fn of((mut archives, mut segments): (Vec<Shelved>, Vec<Segment>), cluster: &str, now_ms: u64) -> Self {
+    pub(crate) fn for_cluster(
+        (mut archives, mut segments): (Vec<StoredArchive>, Vec<Segment>),
+        cluster: &str,
+        now_ms: u64,
+    ) -> Self {
         archives.retain(|archive| archive.cluster_id == cluster);
         segments.retain(|segment| segment.cluster_id == cluster);
         Self { archives, segments, now_ms }
@@ -75,19 +79,21 @@ impl BackupIndex {
     }
 
     /// Keeps only one history of the cluster. If the cluster had several at that point in time, the error describes them.
-    pub(crate) fn keep_one_history(&mut self, wanted: Wanted) -> Result<(), String> {
-        let Some(base) = self.bases(wanted).next() else { return Ok(()) };
+    pub(crate) fn keep_one_history(&mut self, wanted: RestoreTarget) -> Result<(), String> {
+        let Some(base) = self.base_archives(wanted).next() else { return Ok(()) };
         let times = listing::last_times(&self.archives, &self.segments);
         let until_ms = |epoch: u32| times.get(&(base.cluster_id.clone(), epoch)).copied().unwrap_or_default();
         let competes = |epoch: &u32| match wanted {
             _ if are_conflicting(*epoch, base.epoch) => {
-                until_ms(*epoch).saturating_add(GIVEN_UP_MS) > base.created_ms()
+                until_ms(*epoch).saturating_add(ABANDONED_AGE_MS) > base.created_ms()
             }
             // The lost majority has continued after the recovery, or a clock was wrong.
-            Wanted::Time(_) | Wanted::Everything => *epoch != base.epoch && until_ms(*epoch) > base.created_ms(),
-            Wanted::Index(_) => false,
+            RestoreTarget::Time(_) | RestoreTarget::Latest => {
+                *epoch != base.epoch && until_ms(*epoch) > base.created_ms()
+            }
+            RestoreTarget::Index(_) => false,
         };
-        let others: BTreeSet<u32> = self.bases(wanted).map(|archive| archive.epoch).filter(competes).collect();
+        let others: BTreeSet<u32> = self.base_archives(wanted).map(|archive| archive.epoch).filter(competes).collect();
         let epoch = base.epoch;
         if others.is_empty() {
             self.archives.retain(|archive| !are_conflicting(archive.epoch, epoch));
@@ -100,17 +106,17 @@ impl BackupIndex {
 
     /// Returns the archives from which the point in time can be reached, the newest first. Their names contain the time of the host that
     /// made them, in whole seconds.
-    pub(crate) fn bases(&self, wanted: Wanted) -> impl Iterator<Item = &Shelved> {
+    pub(crate) fn base_archives(&self, wanted: RestoreTarget) -> impl Iterator<Item = &StoredArchive> {
         self.archives.iter().filter(move |archive| match wanted {
-            Wanted::Everything => true,
-            Wanted::Index(index) => archive.index <= index,
-            Wanted::Time(ms) => archive.created_ms() <= ms && !self.follows_later_file(archive, ms),
+            RestoreTarget::Latest => true,
+            RestoreTarget::Index(index) => archive.index <= index,
+            RestoreTarget::Time(ms) => archive.created_ms() <= ms && !self.follows_later_file(archive, ms),
         })
     }
 
     /// Returns whether the archive contains entries of a file that is later than `ms`. Then the host that made the archive had a clock that
     /// was behind, and the archive is later as well.
-    fn follows_later_file(&self, archive: &Shelved, ms: u64) -> bool {
+    fn follows_later_file(&self, archive: &StoredArchive, ms: u64) -> bool {
         let is_later = |time_ms: u64| time_ms > ms && time_ms <= self.now_ms;
         let is_before = |epoch: u32, index: u64| epoch == archive.epoch && index <= archive.index;
         self.archives.iter().any(|other| is_before(other.epoch, other.index) && is_later(other.created_ms()))
@@ -118,26 +124,26 @@ impl BackupIndex {
     }
 
     /// Returns the first archive after the point in time.
-    pub(crate) fn next(&self, wanted: Wanted) -> Option<&Shelved> {
+    pub(crate) fn next_archive(&self, wanted: RestoreTarget) -> Option<&StoredArchive> {
         self.archives.iter().rev().find(|archive| match wanted {
-            Wanted::Everything => false,
-            Wanted::Index(index) => archive.index > index,
-            Wanted::Time(ms) => archive.created_ms() > ms || self.follows_later_file(archive, ms),
+            RestoreTarget::Latest => false,
+            RestoreTarget::Index(index) => archive.index > index,
+            RestoreTarget::Time(ms) => archive.created_ms() > ms || self.follows_later_file(archive, ms),
         })
     }
 
     /// Returns the log that continues this archive, as far as the point in time needs it.
-    pub(crate) fn behind<'k>(&'k self, base: &Shelved, wanted: Wanted) -> Log<'k> {
-        let mut log = Log { segments: Vec::new(), end: base.index };
+    pub(crate) fn log_after<'k>(&'k self, base: &StoredArchive, wanted: RestoreTarget) -> SegmentChain<'k> {
+        let mut log = SegmentChain { segments: Vec::new(), end: base.index };
         // A clock may have been ahead for hours. The entries after that have earlier times.
         let is_early = |segment: &Segment, ms: u64| {
             segment.epoch == base.epoch && (base.created_ms()..=ms).contains(&segment.until_ms)
         };
         let last_early = match wanted {
-            Wanted::Time(ms) => {
-                self.segments.iter().rposition(|segment| is_early(segment, ms.saturating_add(SLACK_MS)))
+            RestoreTarget::Time(ms) => {
+                self.segments.iter().rposition(|segment| is_early(segment, ms.saturating_add(CLOCK_SKEW_MS)))
             }
-            Wanted::Everything | Wanted::Index(_) => None,
+            RestoreTarget::Latest | RestoreTarget::Index(_) => None,
         };
         for (number, segment) in self.segments.iter().enumerate() {
             if segment.epoch != base.epoch || segment.last <= base.index {
@@ -145,7 +151,7 @@ impl BackupIndex {
             }
             let follows = segment.first <= log.end + 1;
             // If everything is requested, a gap is an error and does not end the log.
-            if !follows && wanted != Wanted::Everything {
+            if !follows && wanted != RestoreTarget::Latest {
                 break;
             }
             log.segments.push(segment);
@@ -153,10 +159,12 @@ impl BackupIndex {
                 log.end = log.end.max(segment.last);
             }
             let is_last = match wanted {
-                Wanted::Everything => false,
-                Wanted::Index(index) => segment.last >= index,
+                RestoreTarget::Latest => false,
+                RestoreTarget::Index(index) => segment.last >= index,
                 // The entries after the point in time show whether a clock went back.
-                Wanted::Time(ms) => segment.until_ms > ms.saturating_add(SLACK_MS) && Some(number) > last_early,
+                RestoreTarget::Time(ms) => {
+                    segment.until_ms > ms.saturating_add(CLOCK_SKEW_MS) && Some(number) > last_early
+                }
             };
             if is_last {
                 break;
@@ -167,16 +175,16 @@ impl BackupIndex {
 
     /// Returns the period of which every point in time up to the newest one can be restored, or `None` if no log continues the newest
     /// archive.
-    pub(crate) fn span(&self) -> Option<Span> {
+    pub(crate) fn span(&self) -> Option<RestorableSpan> {
         let newest = self.archives.first()?;
-        let end = self.behind(newest, Wanted::Everything).end;
-        let is_whole = |archive: &&Shelved| {
-            archive.epoch == newest.epoch && self.behind(archive, Wanted::Index(u64::MAX)).end >= end
+        let end = self.log_after(newest, RestoreTarget::Latest).end;
+        let is_whole = |archive: &&StoredArchive| {
+            archive.epoch == newest.epoch && self.log_after(archive, RestoreTarget::Index(u64::MAX)).end >= end
         };
         let oldest = self.archives.iter().take_while(is_whole).last()?;
-        let until_ms = self.behind(oldest, Wanted::Index(u64::MAX)).segments.last()?.until_ms;
+        let until_ms = self.log_after(oldest, RestoreTarget::Index(u64::MAX)).segments.last()?.until_ms;
         // The name of the archive contains only whole seconds.
-        Some(Span { from_ms: oldest.created_ms() + 1000, until_ms, first: oldest.index, last: end })
+        Some(RestorableSpan { from_ms: oldest.created_ms() + 1000, until_ms, first: oldest.index, last: end })
     }
 }
 
@@ -187,7 +195,7 @@ mod tests {
     const CLUSTER: &str = "8d2c9f0e-0000-4000-8000-000000000000";
 
     /// Creates archives (epoch, index, time) and segments (epoch, first, last, time). Times are seconds after 14:00.
-    fn kept(archives: &[(u32, u64, u64)], segments: &[(u32, u64, u64, u64)]) -> BackupIndex {
+    fn backup_index(archives: &[(u32, u64, u64)], segments: &[(u32, u64, u64, u64)]) -> BackupIndex {
         let place: Location = "backups".parse().expect("a place");
         let archive = |(epoch, index, s): &(u32, u64, u64)| {
             format!("{CLUSTER}/e{epoch}/base/{index:020}-20261220T1400{s:02}Z-1b2c3d4e.kbs")
@@ -196,7 +204,11 @@ mod tests {
             format!("{CLUSTER}/e{epoch}/log/{first:020}-{last:020}-20261220T1400{s:02}Z-{last}.kls")
         };
         let names = archives.iter().map(archive).chain(segments.iter().map(segment));
-        BackupIndex::of(listing::sorted(&place, names.map(|name| (name, 1)).collect()), CLUSTER, at(60))
+        BackupIndex::for_cluster(
+            listing::parse_and_sort(&place, names.map(|name| (name, 1)).collect()),
+            CLUSTER,
+            at(60),
+        )
     }
 
     /// Converts seconds after 14:00 to milliseconds since 1970.
@@ -205,15 +217,15 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_needs_the_newest_archive_before_it_and_the_log_until_after_it() {
-        let kept = kept(
+    fn a_point_in_time_needs_the_preceding_archive_and_the_log_past_it() {
+        let backups = backup_index(
             &[(0, 10, 0), (0, 30, 30), (1, 1_000, 50)],
             &[(0, 11, 15, 5), (0, 14, 20, 10), (0, 25, 40, 35), (1, 1_001, 1_010, 55)],
         );
         let found = |s| {
-            let wanted = Wanted::Time(at(s));
-            let base = kept.bases(wanted).next()?;
-            let log = kept.behind(base, wanted);
+            let wanted = RestoreTarget::Time(at(s));
+            let base = backups.base_archives(wanted).next()?;
+            let log = backups.log_after(base, wanted);
             Some((base.index, log.segments.len(), log.end))
         };
         assert_eq!(found(7), Some((10, 2, 20)));
@@ -223,60 +235,68 @@ mod tests {
         // The epoch ends before the recovery.
         assert_eq!(found(45), Some((30, 1, 40)));
         assert_eq!(found(52), Some((1_000, 1, 1_010)));
-        assert_eq!(kept.next(Wanted::Time(at(12))).map(|archive| archive.index), Some(30));
-        assert_eq!(kept.next(Wanted::Time(at(60))), None);
-        let ends = kept.behind(kept.bases(Wanted::Index(20)).next().expect("an archive"), Wanted::Index(20));
+        assert_eq!(backups.next_archive(RestoreTarget::Time(at(12))).map(|archive| archive.index), Some(30));
+        assert_eq!(backups.next_archive(RestoreTarget::Time(at(60))), None);
+        let ends = backups.log_after(
+            backups.base_archives(RestoreTarget::Index(20)).next().expect("an archive"),
+            RestoreTarget::Index(20),
+        );
         assert_eq!((ends.end, ends.segments.len()), (20, 2));
     }
 
     #[test]
-    fn a_moment_with_two_histories_is_refused_until_an_epoch_is_chosen() {
-        const ONE: u32 = 1_000_001;
-        const OTHER: u32 = 1_000_002;
+    fn a_point_in_time_with_two_histories_is_refused_until_an_epoch_is_chosen() {
+        const FIRST_EPOCH: u32 = 1_000_001;
+        const OTHER_EPOCH: u32 = 1_000_002;
         let split = || {
-            let archives = [(0, 10, 0), (ONE, 1_000, 20), (OTHER, 1_000, 30)];
-            kept(&archives, &[(0, 11, 15, 5), (ONE, 1_001, 1_010, 50), (OTHER, 1_001, 1_020, 40)])
+            let archives = [(0, 10, 0), (FIRST_EPOCH, 1_000, 20), (OTHER_EPOCH, 1_000, 30)];
+            backup_index(&archives, &[(0, 11, 15, 5), (FIRST_EPOCH, 1_001, 1_010, 50), (OTHER_EPOCH, 1_001, 1_020, 40)])
         };
-        let epoch = |mut kept: BackupIndex, wanted| {
-            kept.keep_one_history(wanted).map(|()| kept.bases(wanted).next().map(|archive| archive.epoch))
+        let epoch = |mut backups: BackupIndex, wanted| {
+            backups.keep_one_history(wanted).map(|()| backups.base_archives(wanted).next().map(|archive| archive.epoch))
         };
-        for wanted in [Wanted::Everything, Wanted::Index(1_005), Wanted::Time(at(35))] {
+        for wanted in [RestoreTarget::Latest, RestoreTarget::Index(1_005), RestoreTarget::Time(at(35))] {
             let why = epoch(split(), wanted).expect_err("two histories");
             assert!(why.contains("epoch 1000001 (until 2026-12-20T14:00:50") && why.contains("epoch 1000002"), "{why}");
             let mut chosen = split();
-            assert!(chosen.keep_epoch(OTHER));
-            assert_eq!(epoch(chosen, wanted), Ok(Some(OTHER)));
+            assert!(chosen.keep_epoch(OTHER_EPOCH));
+            assert_eq!(epoch(chosen, wanted), Ok(Some(OTHER_EPOCH)));
         }
-        assert_eq!(epoch(split(), Wanted::Time(at(10))), Ok(Some(0)));
-        assert_eq!(epoch(split(), Wanted::Time(at(25))), Ok(Some(ONE)));
+        assert_eq!(epoch(split(), RestoreTarget::Time(at(10))), Ok(Some(0)));
+        assert_eq!(epoch(split(), RestoreTarget::Time(at(25))), Ok(Some(FIRST_EPOCH)));
         // The lost majority has returned, and has archived its log.
-        let returned = || kept(&[(0, 10, 0), (ONE, 1_000, 20)], &[(0, 11, 15, 40)]);
-        assert!(epoch(returned(), Wanted::Time(at(30))).is_err());
-        assert!(epoch(returned(), Wanted::Everything).is_err());
-        let ended = kept(&[(0, 10, 0), (ONE, 1_000, 50)], &[(0, 11, 15, 40)]);
-        assert_eq!(epoch(ended, Wanted::Everything), Ok(Some(ONE)));
+        let returned = || backup_index(&[(0, 10, 0), (FIRST_EPOCH, 1_000, 20)], &[(0, 11, 15, 40)]);
+        assert!(epoch(returned(), RestoreTarget::Time(at(30))).is_err());
+        assert!(epoch(returned(), RestoreTarget::Latest).is_err());
+        let ended = backup_index(&[(0, 10, 0), (FIRST_EPOCH, 1_000, 50)], &[(0, 11, 15, 40)]);
+        assert_eq!(epoch(ended, RestoreTarget::Latest), Ok(Some(FIRST_EPOCH)));
     }
 
     #[test]
-    fn the_side_that_was_given_up_is_ignored_after_a_day_although_its_epoch_is_greater() {
+    fn an_abandoned_epoch_is_ignored_after_a_day_even_if_it_is_greater() {
         let name =
             |epoch: u32, day: u32| format!("{CLUSTER}/e{epoch}/base/{:020}-202612{day}T140000Z-1b2c3d4e.kbs", 10);
         let place: Location = "backups".parse().expect("a place");
         let files = [name(1_000_002, 18), name(1_000_001, 20)].map(|name| (name, 1));
-        let mut kept = BackupIndex::of(listing::sorted(&place, files.into()), CLUSTER, at(60));
-        assert_eq!(kept.keep_one_history(Wanted::Everything), Ok(()));
-        assert_eq!(kept.bases(Wanted::Everything).map(|archive| archive.epoch).collect::<Vec<_>>(), [1_000_001]);
+        let mut backups = BackupIndex::for_cluster(listing::parse_and_sort(&place, files.into()), CLUSTER, at(60));
+        assert_eq!(backups.keep_one_history(RestoreTarget::Latest), Ok(()));
+        assert_eq!(
+            backups.base_archives(RestoreTarget::Latest).map(|archive| archive.epoch).collect::<Vec<_>>(),
+            [1_000_001]
+        );
     }
 
     #[test]
-    fn an_archive_is_later_than_the_files_that_it_contains() {
+    fn an_archive_counts_as_newer_than_files_with_lower_indexes() {
         // The host that made the second archive has a clock that is 30 s behind.
-        let behind = kept(&[(0, 10, 0), (0, 30, 5)], &[(0, 11, 20, 20), (0, 21, 29, 4), (0, 30, 40, 50)]);
-        let base = |kept: &BackupIndex, s| kept.bases(Wanted::Time(at(s))).next().map(|archive| archive.index);
+        let behind = backup_index(&[(0, 10, 0), (0, 30, 5)], &[(0, 11, 20, 20), (0, 21, 29, 4), (0, 30, 40, 50)]);
+        let base = |backups: &BackupIndex, s| {
+            backups.base_archives(RestoreTarget::Time(at(s))).next().map(|archive| archive.index)
+        };
         assert_eq!((base(&behind, 10), base(&behind, 20)), (Some(10), Some(30)));
-        assert_eq!(behind.next(Wanted::Time(at(10))).map(|archive| archive.index), Some(30));
+        assert_eq!(behind.next_archive(RestoreTarget::Time(at(10))).map(|archive| archive.index), Some(30));
         // A time in the future is wrong, and says nothing about the archives after it.
-        let ahead = kept(&[(0, 10, 0), (0, 30, 5)], &[(0, 11, 20, 61)]);
+        let ahead = backup_index(&[(0, 10, 0), (0, 30, 5)], &[(0, 11, 20, 61)]);
         assert_eq!(base(&ahead, 10), Some(30));
     }
 
@@ -290,17 +310,17 @@ mod tests {
         // The clock is five hours ahead for one segment, and more than a year behind for another.
         let old = name(41, 50, "150000").replace("20261220", "20250101");
         let files = [archive, name(11, 20, "190000"), name(21, 30, "140010"), name(31, 40, "180000"), old];
-        let all = listing::sorted(&place, files.map(|name| (name, 1)).into());
-        let kept = BackupIndex::of(all, CLUSTER, at(8 * 3600));
-        let wanted = Wanted::Time(at(20));
-        let log = kept.behind(kept.bases(wanted).next().expect("an archive"), wanted);
+        let all = listing::parse_and_sort(&place, files.map(|name| (name, 1)).into());
+        let backups = BackupIndex::for_cluster(all, CLUSTER, at(8 * 3600));
+        let wanted = RestoreTarget::Time(at(20));
+        let log = backups.log_after(backups.base_archives(wanted).next().expect("an archive"), wanted);
         assert_eq!((log.segments.len(), log.end), (3, 40));
     }
 
     #[test]
     fn the_span_begins_with_the_oldest_archive_without_a_gap_behind_it() {
         let span = |archives: &[_], segments: &[_]| {
-            let span = kept(archives, segments).span()?;
+            let span = backup_index(archives, segments).span()?;
             Some((span.from_ms - at(0), span.until_ms - at(0)))
         };
         let archives = [(0, 10, 0), (0, 20, 20), (0, 30, 30)];

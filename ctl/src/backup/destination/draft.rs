@@ -2,10 +2,10 @@
 
 use super::{listing, location::Location};
 use crate::{
-    backup::archive::{age::Readable, stamp::Stamp},
+    backup::archive::{age::ArchiveFile, stamp::Stamp},
     checksum::Checksum,
-    file::{Destination, Scratch, Stream, WholeFile},
-    output::{Output, ReaderGone},
+    file::{AtomicFile, Destination, Scratch, Stream},
+    output::{Output, StdoutClosed},
 };
 use anyhow::{Context as _, bail};
 use std::{
@@ -21,28 +21,28 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// The temporary location of the archive, and its destination.
 pub(crate) enum Draft {
     /// In the directory of its destination.
-    File { file: WholeFile, path: PathBuf },
+    File { file: AtomicFile, path: PathBuf },
     /// In a temporary file, for a pipe, a device or standard output.
     Stream { scratch: Scratch, to: Stream },
     /// In a temporary file, for a bucket.
-    Bucket { scratch: Scratch, bucket: super::bucket::Bucket, place: Location, name: String },
+    Bucket { scratch: Scratch, bucket: super::bucket::Bucket, destination: Location, name: String },
 }
 
 impl Draft {
     /// Creates a draft for a path on the command line.
-    pub(crate) fn of_file(path: &Path, output: Output) -> anyhow::Result<Self> {
-        Ok(match Destination::of(path, output)? {
-            Destination::File(target) => Self::File { file: WholeFile::create(target)?, path: path.to_owned() },
+    pub(crate) fn for_file(path: &Path, output: Output) -> anyhow::Result<Self> {
+        Ok(match Destination::open(path, output)? {
+            Destination::File(target) => Self::File { file: AtomicFile::create(target)?, path: path.to_owned() },
             Destination::Stream(to) => Self::Stream { scratch: Scratch::create()?, to },
         })
     }
 
     /// Creates a draft for a destination, under this name.
-    pub(crate) async fn of_shelf(place: &Location, name: String, output: Output) -> anyhow::Result<Self> {
-        Ok(match place {
+    pub(crate) async fn for_destination(destination: &Location, name: String, output: Output) -> anyhow::Result<Self> {
+        Ok(match destination {
             Location::Path(dir) => {
-                let path = listing::file(dir, &name)?;
-                let file = WholeFile::create(path.clone())?;
+                let path = listing::prepare_path(dir, &name)?;
+                let file = AtomicFile::create(path.clone())?;
                 if let Some((uid, gid)) = listing::foreign_owner(dir)? {
                     fchown(file.handle()?, Some(uid), Some(gid)).with_context(|| format!("hand over {name}"))?;
                 }
@@ -50,7 +50,7 @@ impl Draft {
             }
             Location::Bucket(address) => {
                 let (scratch, bucket) = (Scratch::create()?, super::bucket::Bucket::open(address, output).await?);
-                Self::Bucket { scratch, bucket, place: place.clone(), name }
+                Self::Bucket { scratch, bucket, destination: destination.clone(), name }
             }
         })
     }
@@ -78,11 +78,11 @@ impl Draft {
     }
 
     /// Returns the content so far as a readable archive.
-    pub(crate) fn readable(&mut self) -> anyhow::Result<Readable> {
+    pub(crate) fn readable(&mut self) -> anyhow::Result<ArchiveFile> {
         match self {
-            Self::File { file, .. } => Ok(Readable::file(file.flushed()?)),
-            Self::Stream { scratch, to } => Ok(Readable::scratch(to.name(), scratch.again()?)),
-            Self::Bucket { scratch, name, .. } => Ok(Readable::scratch(name.clone(), scratch.again()?)),
+            Self::File { file, .. } => Ok(ArchiveFile::file(file.flushed()?)),
+            Self::Stream { scratch, to } => Ok(ArchiveFile::scratch(to.name(), scratch.try_clone()?)),
+            Self::Bucket { scratch, name, .. } => Ok(ArchiveFile::scratch(name.clone(), scratch.try_clone()?)),
         }
     }
 
@@ -112,13 +112,13 @@ impl Draft {
                 let name = to.name();
                 match copy(&scratch, &mut to) {
                     // Half an export may be useful, but half an archive is not.
-                    Err(error) if error.is::<ReaderGone>() => bail!("the reader of {name} closed it before the end"),
+                    Err(error) if error.is::<StdoutClosed>() => bail!("the reader of {name} closed it before the end"),
                     copied => copied.map(|()| name),
                 }
             }
-            Self::Bucket { scratch, bucket, place, name } => {
+            Self::Bucket { scratch, bucket, destination, name } => {
                 bucket.put(&name, &scratch.path()).await?;
-                Ok(place.below(&name))
+                Ok(destination.display_file(&name))
             }
         }
     }
@@ -144,13 +144,14 @@ mod tests {
     use std::os::unix::fs::{MetadataExt as _, chown};
 
     #[tokio::test]
-    async fn files_that_root_writes_belong_to_the_owner_of_the_folder() {
+    async fn files_that_root_writes_belong_to_the_owner_of_the_directory() {
         const NOBODY: u32 = 65534;
         let dir = tempfile::tempdir().expect("directory");
         let owner = if geteuid().is_root() { NOBODY } else { geteuid().as_raw() };
         chown(dir.path(), Some(owner), None).expect("hand over the folder");
-        let place = Location::Path(dir.path().to_owned());
-        let mut draft = Draft::of_shelf(&place, "c/e0/base/x".to_owned(), Output::new(false)).await.expect("a draft");
+        let destination = Location::Path(dir.path().to_owned());
+        let mut draft =
+            Draft::for_destination(&destination, "c/e0/base/x".to_owned(), Output::new(false)).await.expect("a draft");
         draft.write(b"x").expect("write");
         draft.finish().await.expect("finish");
         for below in ["c", "c/e0", "c/e0/base", "c/e0/base/x"] {

@@ -28,11 +28,11 @@ use std::{
 const SUFFIX: &str = ".kbs";
 const SEGMENT_SUFFIX: &str = ".kls";
 /// Follows the id in the name of the archive that a rollback saves first.
-const BEFORE_ROLLBACK: &str = "-before-rollback";
+const ROLLBACK_MARKER: &str = "-before-rollback";
 /// Follows the id in the name of a segment that continues another one. So a lost file differs from a time in which no log was archived.
-const CONTINUES: &str = "-next";
+const CONTINUATION_MARKER: &str = "-next";
 /// The mode of new directories: archives contain all keys.
-const MODE: u32 = 0o700;
+const DIRECTORY_MODE: u32 = 0o700;
 /// Suffix of a file with many segments. Programs that do not support bundles ignore it.
 const BUNDLE_SUFFIX: &str = ".kls.tgz";
 
@@ -61,32 +61,32 @@ impl Segment {
     }
 
     /// Returns the name of a bundle of all segments from this one to `last`.
-    pub(crate) fn bundled_until(&self, last: &Segment) -> Option<String> {
+    pub(crate) fn bundle_name(&self, last: &Segment) -> Option<String> {
         let (dir, file) = self.name.rsplit_once('/')?;
         let (first, _) = file.split_once('-')?;
         let time = last.name.rsplit_once('/')?.1.split('-').nth(2)?;
-        let continues = if self.continues() { CONTINUES } else { "" };
+        let continues = if self.continues() { CONTINUATION_MARKER } else { "" };
         Some(format!("{dir}/{first}-{:020}-{time}-{}{continues}{BUNDLE_SUFFIX}", last.last, last.id))
     }
 
     /// Returns whether the destination had the preceding segment when this one was written.
     pub(crate) fn continues(&self) -> bool {
         // An earlier version gives a bundle the whole end of its last segment's name.
-        self.name.contains(CONTINUES) && !(self.is_bundle() && Stamp::in_name(&self.name).is_some())
+        self.name.contains(CONTINUATION_MARKER) && !(self.is_bundle() && Stamp::from_file_name(&self.name).is_some())
     }
 }
 
 /// Returns the path of a segment below its destination.
 pub(crate) fn segment_name(facts: &SegmentInfo, encrypted: bool) -> anyhow::Result<String> {
     let SegmentInfo { id, cluster_id, epoch, first, last, until, .. } = facts;
-    let time = compact(until);
+    let time = compact_time(until);
     let encrypted = if encrypted { age::SUFFIX } else { "" };
     check_parts(&[("cluster id", cluster_id), ("time", &time), ("id", id)])?;
     Ok(format!("{cluster_id}/e{epoch}/log/{first:020}-{last:020}-{time}Z-{id}{SEGMENT_SUFFIX}{encrypted}"))
 }
 
 /// Converts a time from RFC 3339 to `20261129T204644`.
-fn compact(time: &str) -> String {
+fn compact_time(time: &str) -> String {
     time.split('.').next().unwrap_or_default().trim_end_matches('Z').replace(['-', ':'], "")
 }
 
@@ -103,14 +103,14 @@ fn check_parts(parts: &[(&str, &str)]) -> anyhow::Result<()> {
 }
 
 /// Parses `20261129T204644Z`.
-fn milliseconds(time: &str) -> Option<u64> {
+fn parse_time_ms(time: &str) -> Option<u64> {
     let time = NaiveDateTime::parse_from_str(time, "%Y%m%dT%H%M%SZ").ok()?;
     u64::try_from(time.and_utc().timestamp_millis()).ok()
 }
 
 /// An archive in the destination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Shelved {
+pub(crate) struct StoredArchive {
     pub(crate) file: String,
     /// The path below the destination.
     #[serde(skip)]
@@ -129,7 +129,7 @@ pub(crate) struct Shelved {
 
 /// Returns the path of an archive below its destination.
 pub(crate) fn name(facts: &ArchiveInfo, encrypted: bool) -> anyhow::Result<String> {
-    let time = compact(&facts.created);
+    let time = compact_time(&facts.created);
     let id = facts.id.get(..8).context("the archive has no id")?;
     let (cluster, epoch, index) = (&facts.cluster_id, facts.epoch, facts.index);
     let encrypted = if encrypted { age::SUFFIX } else { "" };
@@ -138,18 +138,18 @@ pub(crate) fn name(facts: &ArchiveInfo, encrypted: bool) -> anyhow::Result<Strin
 }
 
 /// Marks this name as that of an archive which a rollback saves first.
-pub(crate) fn before_rollback(name: &str) -> String {
-    name.replacen(SUFFIX, &format!("{BEFORE_ROLLBACK}{SUFFIX}"), 1)
+pub(crate) fn mark_before_rollback(name: &str) -> String {
+    name.replacen(SUFFIX, &format!("{ROLLBACK_MARKER}{SUFFIX}"), 1)
 }
 
 /// Marks this name as that of a segment which continues another one.
-pub(crate) fn continuing(name: &str) -> String {
-    name.replacen(SEGMENT_SUFFIX, &format!("{CONTINUES}{SEGMENT_SUFFIX}"), 1)
+pub(crate) fn mark_continuation(name: &str) -> String {
+    name.replacen(SEGMENT_SUFFIX, &format!("{CONTINUATION_MARKER}{SEGMENT_SUFFIX}"), 1)
 }
 
 /// Adds the stamp to the name of an archive or a segment.
 pub(crate) fn stamped(name: &str, stamp: &Stamp) -> String {
-    let (start, end) = name.split_at(name.find(BEFORE_ROLLBACK).or_else(|| name.find('.')).unwrap_or(name.len()));
+    let (start, end) = name.split_at(name.find(ROLLBACK_MARKER).or_else(|| name.find('.')).unwrap_or(name.len()));
     format!("{start}-{stamp}{end}")
 }
 
@@ -163,7 +163,7 @@ fn is_private_tmp(dir: &Path, mounts: &str) -> bool {
 }
 
 /// Returns the path for an archive with this name, and creates its directory. Other users get no access to it, whatever the umask is.
-pub(crate) fn file(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
+pub(crate) fn prepare_path(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
     if fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_private_tmp(dir, &mounts)) {
         return Err(unmet(format!(
             "{} is deleted when this service ends; name another directory in KONSUL_BACKUP_TO",
@@ -172,17 +172,21 @@ pub(crate) fn file(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
     }
     let file = dir.join(name);
     let home = file.parent().unwrap_or(dir);
-    DirBuilder::new().recursive(true).mode(MODE).create(dir).with_context(|| format!("make {}", dir.display()))?;
-    make_below(dir, home).with_context(|| format!("make {}", home.display()))?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(DIRECTORY_MODE)
+        .create(dir)
+        .with_context(|| format!("make {}", dir.display()))?;
+    create_dirs_below(dir, home).with_context(|| format!("make {}", home.display()))?;
     Ok(file)
 }
 
-fn make_below(top: &Path, dir: &Path) -> io::Result<()> {
+fn create_dirs_below(top: &Path, dir: &Path) -> io::Result<()> {
     if dir == top || dir.is_dir() {
         return Ok(());
     }
-    make_below(top, dir.parent().unwrap_or(top))?;
-    match DirBuilder::new().mode(MODE).create(dir) {
+    create_dirs_below(top, dir.parent().unwrap_or(top))?;
+    match DirBuilder::new().mode(DIRECTORY_MODE).create(dir) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         made => made.and_then(|()| match foreign_owner(top)? {
             Some((uid, gid)) => lchown(dir, Some(uid), Some(gid)),
@@ -198,42 +202,42 @@ pub(crate) fn foreign_owner(top: &Path) -> io::Result<Option<(u32, u32)>> {
     Ok((geteuid().is_root() && found.uid() != 0).then(|| (found.uid(), found.gid())))
 }
 
-impl Shelved {
+impl StoredArchive {
     /// Returns the time of creation.
     pub(crate) fn created_ms(&self) -> u64 {
-        milliseconds(&self.created).unwrap_or(u64::MAX)
+        parse_time_ms(&self.created).unwrap_or(u64::MAX)
     }
 
     /// Returns whether a rollback has saved this archive before it replaced the state.
     pub(crate) fn is_before_rollback(&self) -> bool {
-        self.name.contains(BEFORE_ROLLBACK)
+        self.name.contains(ROLLBACK_MARKER)
     }
 
     /// Returns the location of the archive itself.
-    pub(crate) fn place(&self) -> anyhow::Result<Location> {
+    pub(crate) fn location(&self) -> anyhow::Result<Location> {
         self.file.parse().map_err(anyhow::Error::msg)
     }
 }
 
 /// Returns name and size of every file.
-async fn everything(place: &Location, output: Output) -> anyhow::Result<Vec<(String, u64)>> {
-    Ok(match place {
+async fn file_sizes(destination: &Location, output: Output) -> anyhow::Result<Vec<(String, u64)>> {
+    Ok(match destination {
         Location::Path(dir) => files(dir, output)?,
         Location::Bucket(address) => super::bucket::Bucket::open(address, output).await?.list().await?,
     })
 }
 
 /// Returns all files of a destination: the archives by cluster, the newest first, and the segments in the order of the log.
-pub(crate) async fn all(place: &Location, output: Output) -> anyhow::Result<(Vec<Shelved>, Vec<Segment>)> {
-    Ok(sorted(place, everything(place, output).await?))
+pub(crate) async fn all(destination: &Location, output: Output) -> anyhow::Result<(Vec<StoredArchive>, Vec<Segment>)> {
+    Ok(parse_and_sort(destination, file_sizes(destination, output).await?))
 }
 
 /// Parses and sorts the names of the files.
-pub(crate) fn sorted(place: &Location, files: Vec<(String, u64)>) -> (Vec<Shelved>, Vec<Segment>) {
+pub(crate) fn parse_and_sort(destination: &Location, files: Vec<(String, u64)>) -> (Vec<StoredArchive>, Vec<Segment>) {
     let (mut archives, mut segments) = (Vec::new(), Vec::new());
     for (name, bytes) in files {
-        archives.extend(shelved(place, name.clone(), bytes));
-        segments.extend(segment(place, name, bytes));
+        archives.extend(parse_archive(destination, name.clone(), bytes));
+        segments.extend(parse_segment(destination, name, bytes));
     }
     let until = last_times(&archives, &segments);
     // Of two take-overs, the one that has continued longer is the newer one.
@@ -247,7 +251,7 @@ pub(crate) fn sorted(place: &Location, files: Vec<(String, u64)>) -> (Vec<Shelve
 }
 
 /// Returns the time of the newest file, by cluster and epoch.
-pub(crate) fn last_times(archives: &[Shelved], segments: &[Segment]) -> BTreeMap<(String, u32), u64> {
+pub(crate) fn last_times(archives: &[StoredArchive], segments: &[Segment]) -> BTreeMap<(String, u32), u64> {
     let of_archives = archives.iter().map(|it| (&it.cluster_id, it.epoch, it.created_ms()));
     let of_segments = segments.iter().map(|it| (&it.cluster_id, it.epoch, it.until_ms));
     let mut times = BTreeMap::new();
@@ -258,12 +262,12 @@ pub(crate) fn last_times(archives: &[Shelved], segments: &[Segment]) -> BTreeMap
     times
 }
 
-pub(crate) async fn segments(place: &Location, output: Output) -> anyhow::Result<Vec<Segment>> {
-    Ok(all(place, output).await?.1)
+pub(crate) async fn segments(destination: &Location, output: Output) -> anyhow::Result<Vec<Segment>> {
+    Ok(all(destination, output).await?.1)
 }
 
-pub(crate) async fn archives(place: &Location, output: Output) -> anyhow::Result<Vec<Shelved>> {
-    Ok(all(place, output).await?.0)
+pub(crate) async fn archives(destination: &Location, output: Output) -> anyhow::Result<Vec<StoredArchive>> {
+    Ok(all(destination, output).await?.0)
 }
 
 /// Returns name and size of every file of a destination.
@@ -300,25 +304,35 @@ fn entries(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// Returns `None` for a file that `save --to` did not write.
-fn shelved(place: &Location, name: String, bytes: u64) -> Option<Shelved> {
+fn parse_archive(destination: &Location, name: String, bytes: u64) -> Option<StoredArchive> {
     let levels: Vec<&str> = name.split('/').collect();
     let [cluster, epoch, "base", file] = levels[..] else { return None };
     let mut parts = file.strip_suffix(age::SUFFIX).unwrap_or(file).strip_suffix(SUFFIX)?.split('-');
     let (index, created, id) = (parts.next()?.parse().ok()?, parts.next()?.to_owned(), parts.next()?.to_owned());
     let day = NaiveDate::parse_from_str(created.get(..8)?, "%Y%m%d").ok()?;
     let (cluster_id, epoch) = (cluster.to_owned(), epoch.strip_prefix('e')?.parse().ok()?);
-    Some(Shelved { file: place.below(&name), cluster_id, epoch, index, created, id, bytes, day, name })
+    Some(StoredArchive {
+        file: destination.display_file(&name),
+        cluster_id,
+        epoch,
+        index,
+        created,
+        id,
+        bytes,
+        day,
+        name,
+    })
 }
 
-fn segment(place: &Location, name: String, bytes: u64) -> Option<Segment> {
+fn parse_segment(destination: &Location, name: String, bytes: u64) -> Option<Segment> {
     let levels: Vec<&str> = name.split('/').collect();
     let [cluster, epoch, "log", file] = levels[..] else { return None };
     let one = || file.strip_suffix(age::SUFFIX).unwrap_or(file).strip_suffix(SEGMENT_SUFFIX);
     let mut parts = file.strip_suffix(BUNDLE_SUFFIX).or_else(one)?.split('-');
     let (first, last) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
-    let (until_ms, id) = (milliseconds(parts.next()?)?, parts.next()?.to_owned());
+    let (until_ms, id) = (parse_time_ms(parts.next()?)?, parts.next()?.to_owned());
     let (cluster_id, epoch) = (cluster.to_owned(), epoch.strip_prefix('e')?.parse().ok()?);
-    Some(Segment { file: place.below(&name), cluster_id, epoch, first, last, until_ms, id, bytes, name })
+    Some(Segment { file: destination.display_file(&name), cluster_id, epoch, first, last, until_ms, id, bytes, name })
 }
 
 #[cfg(test)]
@@ -335,16 +349,14 @@ mod tests {
 
     #[test]
     fn a_stamp_changes_neither_the_id_nor_the_end_of_a_name() {
-        let stamp = Stamp::in_name("9xab").expect("a stamp");
-        let archive = stamped(&before_rollback("c/e0/base/7-20261220T140000Z-1b.kbs.age"), &stamp);
+        let stamp = Stamp::from_file_name("9xab").expect("a stamp");
+        let archive = stamped(&mark_before_rollback("c/e0/base/7-20261220T140000Z-1b.kbs.age"), &stamp);
         assert_eq!(archive, "c/e0/base/7-20261220T140000Z-1b-9xab-before-rollback.kbs.age");
-        let segment = stamped(&continuing("c/e0/log/8-9-20261220T140000Z-2c.kls"), &stamp);
-        let (archives, segments) = sorted(&Location::Path("b".into()), vec![(archive, 9), (segment, 9)]);
+        let segment = stamped(&mark_continuation("c/e0/log/8-9-20261220T140000Z-2c.kls"), &stamp);
+        let (archives, segments) = parse_and_sort(&Location::Path("b".into()), vec![(archive, 9), (segment, 9)]);
         assert_eq!((archives[0].id.as_str(), segments[0].id.as_str()), ("1b", "2c"));
-        assert_eq!(Stamp::in_name(&segments[0].name), Some(stamp));
-        assert!(
-            segments[0].bundled_until(&segments[0]).expect("a name").ends_with("9-20261220T140000Z-2c-next.kls.tgz")
-        );
+        assert_eq!(Stamp::from_file_name(&segments[0].name), Some(stamp));
+        assert!(segments[0].bundle_name(&segments[0]).expect("a name").ends_with("9-20261220T140000Z-2c-next.kls.tgz"));
     }
 
     #[test]

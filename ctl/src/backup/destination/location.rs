@@ -2,7 +2,7 @@
 
 use crate::{
     backup::archive::{
-        age::{Readable, Recipients},
+        age::{ArchiveFile, Recipients},
         copy_key,
     },
     backup_conf::{Access, BACKUP_TO, BackupConf},
@@ -19,12 +19,12 @@ use std::{
 };
 
 /// The default backup destination. The services of the packages use it, too.
-pub(crate) const DEFAULT_PLACE: &str = DEFAULT_DESTINATION;
+pub(crate) const DEFAULT_DIRECTORY: &str = DEFAULT_DESTINATION;
 /// The default destination of earlier versions. Hosts that have this directory still use it.
-const FORMER_PLACE: &str = "/var/backups/konsul";
+const LEGACY_DIRECTORY: &str = "/var/backups/konsul";
 
 /// Number of concurrent requests for small objects.
-const AT_ONCE: usize = 16;
+const CONCURRENT_REQUESTS: usize = 16;
 
 /// A path, or an address like `s3://bucket/prefix`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,9 +37,9 @@ pub(crate) enum Location {
 
 impl Location {
     /// Returns the destination that commands use if none is specified: the backup destination of the services.
-    pub(crate) fn usual() -> Self {
-        let former = Path::new(FORMER_PLACE);
-        let default = || Self::Path(if former.is_dir() { former.to_owned() } else { DEFAULT_PLACE.into() });
+    pub(crate) fn default_destination() -> Self {
+        let former = Path::new(LEGACY_DIRECTORY);
+        let default = || Self::Path(if former.is_dir() { former.to_owned() } else { DEFAULT_DIRECTORY.into() });
         Self::configured(&BackupConf::read()).unwrap_or_else(default)
     }
 
@@ -51,16 +51,16 @@ impl Location {
 
     /// Returns the backup destination of the services, or `None` if this host has no settings that this user can see.
     pub(crate) fn of_services(conf: &BackupConf) -> Option<Self> {
-        Self::configured(conf).or_else(|| (conf.access == Access::Read).then(|| Self::Path(DEFAULT_PLACE.into())))
+        Self::configured(conf).or_else(|| (conf.access == Access::Read).then(|| Self::Path(DEFAULT_DIRECTORY.into())))
     }
 
     /// Returns whether the services of this host have another destination, so that this one only has extra copies.
-    pub(crate) fn is_extra(&self) -> bool {
+    pub(crate) fn is_extra_copy(&self) -> bool {
         Self::of_services(&BackupConf::read()).is_some_and(|configured| !self.is_same(&configured))
     }
 
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        let real = |place: &Self| place.path()?.canonicalize().ok();
+        let real = |location: &Self| location.path()?.canonicalize().ok();
         self == other || real(self).is_some_and(|path| Some(path) == real(other))
     }
 
@@ -79,7 +79,8 @@ impl Location {
     /// Returns the recipients of new files in this location, given those that the command line has `named`.
     pub(crate) fn recipients(&self, named: &Recipients, output: Output) -> anyhow::Result<Recipients> {
         let mut found = named.or_configured()?;
-        if !named.is_unspecified() || found.is_nobody() || !self.is_extra() || *self == Self::usual() {
+        if !named.is_unspecified() || found.is_empty() || !self.is_extra_copy() || *self == Self::default_destination()
+        {
             return Ok(found);
         }
         let readers = match self.path().map(|_| copy_key::recipient()) {
@@ -97,7 +98,7 @@ impl Location {
     }
 
     /// Describes files in this location for a report.
-    pub(crate) fn reported(&self, recipients: &Recipients) -> BackupDestination {
+    pub(crate) fn to_report(&self, recipients: &Recipients) -> BackupDestination {
         BackupDestination { location: self.reported_name(), encryption: recipients.hash() }
     }
 
@@ -133,7 +134,7 @@ impl fmt::Display for Location {
 
 impl Location {
     /// Describes the location of the file with this name.
-    pub(crate) fn below(&self, name: &str) -> String {
+    pub(crate) fn display_file(&self, name: &str) -> String {
         match self {
             Self::Path(dir) => dir.join(name).display().to_string(),
             Self::Bucket(address) => format!("{address}/{name}"),
@@ -156,12 +157,12 @@ impl Location {
     }
 
     /// Returns the archive in this location, and fetches it first if it is in a bucket.
-    pub(crate) async fn fetch(&self, context: &Context) -> anyhow::Result<Readable> {
+    pub(crate) async fn fetch(&self, context: &Context) -> anyhow::Result<ArchiveFile> {
         match self {
-            Self::Path(path) => Readable::open(path),
+            Self::Path(path) => ArchiveFile::open(path),
             Self::Bucket(address) => {
                 let scratch = super::bucket::Bucket::open(address, context.output).await?.fetch().await?;
-                Ok(Readable::scratch(address.to_string(), scratch))
+                Ok(ArchiveFile::scratch(address.to_string(), scratch))
             }
         }
     }
@@ -171,22 +172,23 @@ impl Location {
         &self,
         names: &[&str],
         context: &Context,
-        mut keep: impl FnMut(usize, Readable) -> anyhow::Result<()>,
+        mut keep: impl FnMut(usize, ArchiveFile) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         match self {
-            Self::Path(dir) => {
-                names.iter().enumerate().try_for_each(|(number, name)| keep(number, Readable::open(&dir.join(name))?))
-            }
+            Self::Path(dir) => names
+                .iter()
+                .enumerate()
+                .try_for_each(|(number, name)| keep(number, ArchiveFile::open(&dir.join(name))?)),
             Self::Bucket(address) => {
                 let bucket = &super::bucket::Bucket::open(address, context.output).await?;
                 let read = |(number, name): (usize, &&str)| {
                     let name = (*name).to_owned();
                     async move { anyhow::Ok((number, bucket.read(&name).await?)) }
                 };
-                let fetched = stream::iter(names.iter().enumerate()).map(read).buffer_unordered(AT_ONCE);
+                let fetched = stream::iter(names.iter().enumerate()).map(read).buffer_unordered(CONCURRENT_REQUESTS);
                 let mut fetched = pin!(fetched);
                 while let Some((number, scratch)) = fetched.try_next().await? {
-                    keep(number, Readable::scratch(self.below(names[number]), scratch))?;
+                    keep(number, ArchiveFile::scratch(self.display_file(names[number]), scratch))?;
                 }
                 Ok(())
             }
@@ -211,8 +213,11 @@ mod tests {
     #[test]
     fn an_address_is_shown_as_it_was_written() {
         for address in ["s3://bucket", "s3://bucket/a/b", "s3://bucket/a.kbs"] {
-            assert_eq!(address.parse::<Location>().map(|place| place.to_string()), Ok(address.to_owned()));
+            assert_eq!(address.parse::<Location>().map(|location| location.to_string()), Ok(address.to_owned()));
         }
-        assert_eq!("s3://bucket/a/".parse::<Location>().map(|place| place.to_string()), Ok("s3://bucket/a".to_owned()));
+        assert_eq!(
+            "s3://bucket/a/".parse::<Location>().map(|location| location.to_string()),
+            Ok("s3://bucket/a".to_owned())
+        );
     }
 }

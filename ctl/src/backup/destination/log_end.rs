@@ -3,9 +3,9 @@
 //! A lost last segment leaves no gap, and only the archiving server knows that index. A record in the cluster could not replace the file,
 //! because the same path may be one shared directory or a local one on each host. A bucket needs none: its archiving server tests it.
 
-use super::{draft::Draft, listing::Shelved, location::Location};
+use super::{draft::Draft, listing::StoredArchive, location::Location};
 use crate::{
-    exit::{Exit, Stopped},
+    exit::{Exit, ExitError},
     output::Output,
 };
 use anyhow::Context as _;
@@ -17,23 +17,23 @@ fn name(cluster_id: &str, epoch: u32) -> String {
 }
 
 /// Records a segment after it was stored, so the file is never ahead of the log.
-pub(crate) async fn write(place: &Location, segment: &SegmentInfo, output: Output) -> anyhow::Result<()> {
-    if place.path().is_none() {
+pub(crate) async fn write(destination: &Location, segment: &SegmentInfo, output: Output) -> anyhow::Result<()> {
+    if destination.path().is_none() {
         return Ok(());
     }
-    let mut draft = Draft::of_shelf(place, name(&segment.cluster_id, segment.epoch), output).await?;
+    let mut draft = Draft::for_destination(destination, name(&segment.cluster_id, segment.epoch), output).await?;
     draft.write(format!("{}\n", segment.last).as_bytes())?;
     draft.finish().await.map(drop)
 }
 
 /// Returns the index for the epoch of this archive, or 0 if none was recorded.
-pub(crate) fn read(place: &Location, archive: &Shelved) -> anyhow::Result<u64> {
-    let Some(dir) = place.path() else { return Ok(0) };
+pub(crate) fn read(destination: &Location, archive: &StoredArchive) -> anyhow::Result<u64> {
+    let Some(dir) = destination.path() else { return Ok(0) };
     let file = dir.join(name(&archive.cluster_id, archive.epoch));
     let bytes = match fs::read(&file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
         read => read.with_context(|| format!("read {}", file.display()))?,
     };
-    let damaged = || Stopped::because(Exit::Damaged, format!("{} is damaged; remove it", file.display()));
+    let damaged = || ExitError::with_code(Exit::Damaged, format!("{} is damaged; remove it", file.display()));
     String::from_utf8_lossy(&bytes).trim_end().parse().ok().ok_or_else(damaged)
 }

@@ -22,33 +22,33 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The free space that backups leave to a node on the same disk: twice the default of `storage.free_reserve`.
 const RESERVE_BYTES: u64 = 512 * MIB;
 /// Number of the newest segments that are never bundled: those of an hour, if entries are written all the time.
-const LOOSE: usize = 600;
+const UNBUNDLED_SEGMENTS: usize = 600;
 /// Minimum number of segments in a bundle.
-const TOGETHER_MIN: usize = 100;
-const TOGETHER_MAX: usize = 1_000;
-const TOGETHER_BYTES_MAX: u64 = 16 * MIB;
+const BUNDLE_SEGMENTS_MIN: usize = 100;
+const BUNDLE_SEGMENTS_MAX: usize = 1_000;
+const BUNDLE_BYTES_MAX: u64 = 16 * MIB;
 /// The part (1/n) of the permitted size that is written between two removals of old segments.
-const NEW_SHARE: u64 = 16;
+const NEW_BYTES_DIVISOR: u64 = 16;
 /// The time between two segments counts for at most this part (1/n) of `--keep-days`. A longer one may be a jump of a clock.
-const STEP_SHARE: u64 = 4;
+const CLOCK_STEP_DIVISOR: u64 = 4;
 
 /// How much of the log stays in a directory. In a bucket, all of it stays that an archive needs.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Bounds {
+pub(crate) struct LogLimits {
     pub(crate) keep_days: Option<u64>,
     pub(crate) keep_mib: Option<u64>,
 }
 
 /// What happens to old log if the disk of a node is nearly full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OldLog {
+pub(crate) enum OldLogPolicy {
     /// The log is limited, so the oldest part of it frees space for newer log and archives.
     Removable,
     /// An operator keeps the whole log. Only an operator decides what to delete.
     Kept,
 }
 
-impl OldLog {
+impl OldLogPolicy {
     /// Returns the rule that follows from the options of the services, for `snapshot save`, which has no bounds of its own.
     pub(crate) fn of_services() -> Self {
         Self::of_options(BackupConf::read().value(ARCHIVE_KEEP).unwrap_or_default())
@@ -60,22 +60,22 @@ impl OldLog {
     }
 }
 
-impl Bounds {
+impl LogLimits {
     /// Returns whether the log may be shortened if the disk is nearly full. Without bounds, all of it is kept.
-    pub(crate) fn old_log(self) -> OldLog {
-        if self.keep_days.is_some() || self.keep_mib.is_some() { OldLog::Removable } else { OldLog::Kept }
+    pub(crate) fn old_log(self) -> OldLogPolicy {
+        if self.keep_days.is_some() || self.keep_mib.is_some() { OldLogPolicy::Removable } else { OldLogPolicy::Kept }
     }
 
     /// Returns how much new log may be written before old segments are removed again: a small part of the permitted size, so that the log
     /// hardly exceeds it. In a bucket, no size is set.
-    pub(crate) fn new_bytes_max(self, place: &Location) -> u64 {
-        let mib = self.keep_mib.filter(|_| !place.is_shared());
-        mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB) / NEW_SHARE)
+    pub(crate) fn new_bytes_max(self, destination: &Location) -> u64 {
+        let mib = self.keep_mib.filter(|_| !destination.is_shared());
+        mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB) / NEW_BYTES_DIVISOR)
     }
 
     /// Returns the segments to remove: always from the beginning of a log, so that it gets no gap. The newest one is always kept, because
     /// the next one continues it.
-    fn beyond<'s>(&self, segments: &'s [Segment], now_ms: u64) -> Vec<&'s Segment> {
+    fn segments_to_remove<'s>(&self, segments: &'s [Segment], now_ms: u64) -> Vec<&'s Segment> {
         let bytes_max = self.keep_mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB));
         let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
         let mut excess_bytes = bytes.saturating_sub(bytes_max);
@@ -107,7 +107,7 @@ impl Bounds {
     fn expired(&self, times_ms: &[u64], now_ms: u64) -> Vec<bool> {
         let mut expired = vec![false; times_ms.len()];
         let Some(keep_ms) = self.keep_days.map(|days| days.saturating_mul(DAY_MS)) else { return expired };
-        let step_ms_max = i128::from(keep_ms / STEP_SHARE);
+        let step_ms_max = i128::from(keep_ms / CLOCK_STEP_DIVISOR);
         let mut age_ms = 0;
         let mut next_ms = now_ms;
         for (is_expired, time_ms) in expired.iter_mut().zip(times_ms).rev() {
@@ -120,33 +120,33 @@ impl Bounds {
 }
 
 /// Returns groups of old segments, each of which becomes one bundle.
-fn ripe(segments: &[Segment]) -> Vec<&[Segment]> {
+fn bundle_groups(segments: &[Segment]) -> Vec<&[Segment]> {
     let is_next = |a: &Segment, b: &Segment| {
         (&a.cluster_id, a.epoch) == (&b.cluster_id, b.epoch)
             && b.first <= a.last + 1
             && !a.is_bundle()
             && !b.is_bundle()
     };
-    let old = &segments[..segments.len().saturating_sub(LOOSE)];
+    let old = &segments[..segments.len().saturating_sub(UNBUNDLED_SEGMENTS)];
     let mut found = Vec::new();
     for run in old.chunk_by(is_next) {
         let mut from = 0;
         let mut bytes = 0;
         for (at, segment) in run.iter().enumerate() {
             bytes += segment.bytes;
-            if at + 1 - from == TOGETHER_MAX || bytes >= TOGETHER_BYTES_MAX || at + 1 == run.len() {
+            if at + 1 - from == BUNDLE_SEGMENTS_MAX || bytes >= BUNDLE_BYTES_MAX || at + 1 == run.len() {
                 found.push(&run[from..=at]);
                 from = at + 1;
                 bytes = 0;
             }
         }
     }
-    found.retain(|some| some.len() >= TOGETHER_MIN);
+    found.retain(|some| some.len() >= BUNDLE_SEGMENTS_MIN);
     found
 }
 
 /// Returns single segments that a bundle already contains. They remain if a run was interrupted before it removed them.
-fn doubled(segments: &[Segment]) -> impl Iterator<Item = &Segment> {
+fn already_bundled(segments: &[Segment]) -> impl Iterator<Item = &Segment> {
     let has = |bundle: &Segment, one: &Segment| {
         (&bundle.cluster_id, bundle.epoch) == (&one.cluster_id, one.epoch)
             && bundle.first <= one.first
@@ -158,37 +158,37 @@ fn doubled(segments: &[Segment]) -> impl Iterator<Item = &Segment> {
 }
 
 /// Removes and bundles old segments of a destination.
-pub(crate) async fn run(place: &Location, bounds: Bounds, context: &Context) -> anyhow::Result<()> {
+pub(crate) async fn run(destination: &Location, bounds: LogLimits, context: &Context) -> anyhow::Result<()> {
     let output = context.output;
-    let segments = listing::segments(place, output).await?;
-    let beyond = if place.is_shared() { Vec::new() } else { bounds.beyond(&segments, now_ms()) };
-    for segment in beyond.into_iter().chain(doubled(&segments)) {
-        prune::remove(place, &segment.name, output).await?;
+    let segments = listing::segments(destination, output).await?;
+    let beyond = if destination.is_shared() { Vec::new() } else { bounds.segments_to_remove(&segments, now_ms()) };
+    for segment in beyond.into_iter().chain(already_bundled(&segments)) {
+        prune::remove(destination, &segment.name, output).await?;
     }
-    let segments = listing::segments(place, output).await?;
-    for some in ripe(&segments) {
-        put_together(place, some, context).await?;
+    let segments = listing::segments(destination, output).await?;
+    for some in bundle_groups(&segments) {
+        write_bundle(destination, some, context).await?;
     }
     Ok(())
 }
 
-async fn put_together(place: &Location, segments: &[Segment], context: &Context) -> anyhow::Result<()> {
+async fn write_bundle(destination: &Location, segments: &[Segment], context: &Context) -> anyhow::Result<()> {
     let ends = segments.first().zip(segments.last());
-    let name = ends.and_then(|(first, last)| first.bundled_until(last)).context("segments have other names")?;
-    let draft = Draft::of_shelf(place, name, context.output).await?;
+    let name = ends.and_then(|(first, last)| first.bundle_name(last)).context("segments have other names")?;
+    let draft = Draft::for_destination(destination, name, context.output).await?;
     let mut bundle = Bundle::new(draft.handle()?);
     let names: Vec<&str> = segments.iter().map(|segment| segment.name.as_str()).collect();
-    place.fetch_each(&names, context, |number, file| bundle.add(names[number], &file)).await?;
+    destination.fetch_each(&names, context, |number, file| bundle.add(names[number], &file)).await?;
     bundle.finish()?;
     draft.finish().await?;
     for name in names {
-        prune::remove(place, name, context.output).await?;
+        prune::remove(destination, name, context.output).await?;
     }
     Ok(())
 }
 
 /// Returns the free bytes on the disk of this directory, which need not exist yet.
-fn free(dir: &Path) -> anyhow::Result<u64> {
+fn free_bytes(dir: &Path) -> anyhow::Result<u64> {
     let there = dir.ancestors().find(|dir| dir.exists()).unwrap_or_else(|| Path::new("."));
     let disk = statvfs(there).with_context(|| format!("ask for the free space of {}", there.display()))?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
@@ -196,22 +196,27 @@ fn free(dir: &Path) -> anyhow::Result<u64> {
 
 /// Returns whether backups are refused in this directory, because the remaining space belongs to the node.
 pub(crate) fn is_nearly_full(dir: &Path) -> bool {
-    free(dir).is_ok_and(|free| free < RESERVE_BYTES)
+    free_bytes(dir).is_ok_and(|free| free < RESERVE_BYTES)
 }
 
 /// Checks that a node on the same disk can continue after this many bytes are written. Removes the oldest log segments if that is necessary
 /// and permitted.
-pub(crate) async fn make_room(place: &Location, bytes: u64, old_log: OldLog, output: Output) -> anyhow::Result<()> {
-    let Some(dir) = place.path() else { return Ok(()) };
+pub(crate) async fn ensure_space(
+    destination: &Location,
+    bytes: u64,
+    old_log: OldLogPolicy,
+    output: Output,
+) -> anyhow::Result<()> {
+    let Some(dir) = destination.path() else { return Ok(()) };
     let needed = bytes.saturating_add(RESERVE_BYTES);
-    if free(dir)? >= needed {
+    if free_bytes(dir)? >= needed {
         return Ok(());
     }
-    if old_log == OldLog::Removable && dir.exists() {
-        let segments = listing::segments(place, output).await?;
-        for segment in (Bounds { keep_days: None, keep_mib: Some(0) }).beyond(&segments, 0) {
-            prune::remove(place, &segment.name, output).await?;
-            if free(dir)? >= needed {
+    if old_log == OldLogPolicy::Removable && dir.exists() {
+        let segments = listing::segments(destination, output).await?;
+        for segment in (LogLimits { keep_days: None, keep_mib: Some(0) }).segments_to_remove(&segments, 0) {
+            prune::remove(destination, &segment.name, output).await?;
+            if free_bytes(dir)? >= needed {
                 return Ok(());
             }
         }
@@ -223,8 +228,8 @@ pub(crate) async fn make_room(place: &Location, bytes: u64, old_log: OldLog, out
         RESERVE_BYTES / MIB
     );
     let remedy = match old_log {
-        OldLog::Removable => "free space there, or name another destination in KONSUL_BACKUP_TO".to_owned(),
-        OldLog::Kept => format!(
+        OldLogPolicy::Removable => "free space there, or name another destination in KONSUL_BACKUP_TO".to_owned(),
+        OldLogPolicy::Kept => format!(
             "the log there has no bounds, so none of it is removed. Free space, or set bounds in /etc/konsul/backup.conf, for example \
              {ARCHIVE_KEEP}=--keep-days 30 --keep-mib 4096, and run: systemctl restart konsul-archive"
         ),
@@ -238,25 +243,25 @@ mod tests {
 
     /// Creates segments of one entry and 1000 bytes each, one second apart.
     fn segments(count: u64, bundle: Option<(u64, u64)>) -> Vec<Segment> {
-        let place: Location = "backups".parse().expect("a place");
+        let destination: Location = "backups".parse().expect("a place");
         let time = |s: u64| format!("20261220T{:02}{:02}{:02}Z", s / 3600, s / 60 % 60, s % 60);
         let name = |first: u64, last: u64, end: &str| {
             format!("8d2c9f0e/e0/log/{first:020}-{last:020}-{}-{last}{end}", time(last))
         };
         let mut names: Vec<(String, u64)> = (1..=count).map(|n| (name(n, n, ".kls"), 1000)).collect();
         names.extend(bundle.map(|(first, last)| (name(first, last, ".kls.tgz"), 1000)));
-        listing::sorted(&place, names).1
+        listing::parse_and_sort(&destination, names).1
     }
 
     #[test]
-    fn old_segments_are_put_together_once_and_new_ones_stay() {
-        let lengths = |segments: &[Segment]| ripe(segments).iter().map(|some| some.len()).collect::<Vec<_>>();
+    fn old_segments_are_bundled_once_and_new_ones_are_not() {
+        let lengths = |segments: &[Segment]| bundle_groups(segments).iter().map(|some| some.len()).collect::<Vec<_>>();
         assert_eq!(lengths(&segments(650, None)), Vec::<usize>::new());
         assert_eq!(lengths(&segments(2_700, None)), [1_000, 1_000, 100]);
         let interrupted = segments(900, Some((1, 200)));
-        assert_eq!(doubled(&interrupted).count(), 200);
+        assert_eq!(already_bundled(&interrupted).count(), 200);
         let all = segments(200, None);
-        let name = all[0].bundled_until(&all[199]).expect("a name");
+        let name = all[0].bundle_name(&all[199]).expect("a name");
         assert!(segments(0, Some((1, 200)))[0].name == name, "{name}");
     }
 
@@ -264,41 +269,42 @@ mod tests {
     fn the_log_is_bounded_in_size_and_age_and_the_newest_segment_stays() {
         let segments = segments(5_000, None);
         let now_ms = segments[4_999].until_ms;
-        let beyond = |keep_days, keep_mib| Bounds { keep_days, keep_mib }.beyond(&segments, now_ms).len();
+        let beyond =
+            |keep_days, keep_mib| LogLimits { keep_days, keep_mib }.segments_to_remove(&segments, now_ms).len();
         assert_eq!(beyond(None, None), 0);
         assert_eq!(beyond(None, Some(0)), 4_999);
         // Without 3,952 of the 5,000 segments, 1,048,000 bytes remain, which is less than one MiB.
         assert_eq!(beyond(None, Some(1)), 3_952);
         assert_eq!(beyond(Some(1), None), 0);
 
-        let place: Location = "backups".parse().expect("a place");
-        let new_bytes_max = |keep_mib| Bounds { keep_days: Some(30), keep_mib }.new_bytes_max(&place);
+        let destination: Location = "backups".parse().expect("a place");
+        let new_bytes_max = |keep_mib| LogLimits { keep_days: Some(30), keep_mib }.new_bytes_max(&destination);
         assert_eq!([None, Some(0), Some(4)].map(new_bytes_max), [u64::MAX, 0, MIB / 4]);
     }
 
     /// Returns how many segments with these times, in days, are older than 30 days.
-    fn aged(days: impl IntoIterator<Item = u64>, today: u64) -> usize {
+    fn expired_count(days: impl IntoIterator<Item = u64>, today: u64) -> usize {
         let times_ms: Vec<u64> = days.into_iter().map(|day| day * DAY_MS).collect();
         let mut segments = segments(times_ms.len().try_into().expect("a number"), None);
         segments.iter_mut().zip(times_ms).for_each(|(segment, time_ms)| segment.until_ms = time_ms);
-        Bounds { keep_days: Some(30), keep_mib: None }.beyond(&segments, today * DAY_MS).len()
+        LogLimits { keep_days: Some(30), keep_mib: None }.segments_to_remove(&segments, today * DAY_MS).len()
     }
 
     #[test]
     fn a_wrong_clock_neither_removes_young_log_nor_makes_a_gap() {
-        assert_eq!(aged([500, 500, 500], 540), 0, "the clock of this host is ahead");
-        assert_eq!(aged([500, 500, 540], 540), 0, "so is that of the leader");
-        assert_eq!(aged([500, 540].repeat(10), 540), 0, "it jumps back and forth");
-        assert_eq!(aged([500, 135, 500], 500), 0, "it was behind");
-        assert_eq!(aged([135, 135, 500], 500), 0, "it was behind at first");
-        assert_eq!(aged(470..=500, 900), 8, "a jump costs at most a quarter");
+        assert_eq!(expired_count([500, 500, 500], 540), 0, "the clock of this host is ahead");
+        assert_eq!(expired_count([500, 500, 540], 540), 0, "so is that of the leader");
+        assert_eq!(expired_count([500, 540].repeat(10), 540), 0, "it jumps back and forth");
+        assert_eq!(expired_count([500, 135, 500], 500), 0, "it was behind");
+        assert_eq!(expired_count([135, 135, 500], 500), 0, "it was behind at first");
+        assert_eq!(expired_count(470..=500, 900), 8, "a jump costs at most a quarter");
     }
 
     #[test]
     fn old_log_is_removed_also_after_a_clock_was_wrong() {
-        assert_eq!(aged(400..=500, 500), 70);
-        assert_eq!(aged((400..=500).step_by(5), 500), 14);
-        assert_eq!(aged((400..=500).map(|day| if day == 490 { 900 } else { day }), 500), 69);
+        assert_eq!(expired_count(400..=500, 500), 70);
+        assert_eq!(expired_count((400..=500).step_by(5), 500), 14);
+        assert_eq!(expired_count((400..=500).map(|day| if day == 490 { 900 } else { day }), 500), 69);
     }
 
     #[test]
@@ -306,29 +312,33 @@ mod tests {
         let mut segments = segments(40, None);
         segments.iter_mut().zip(0..).for_each(|(segment, day)| segment.until_ms = day * DAY_MS);
         segments[..5].iter_mut().for_each(|segment| segment.cluster_id = "7e2c9f0e".to_owned());
-        assert_eq!(Bounds { keep_days: Some(30), keep_mib: None }.beyond(&segments, 39 * DAY_MS).len(), 9);
+        assert_eq!(
+            LogLimits { keep_days: Some(30), keep_mib: None }.segments_to_remove(&segments, 39 * DAY_MS).len(),
+            9
+        );
     }
 
     #[tokio::test]
     async fn a_nearly_full_disk_shortens_only_a_log_that_has_bounds() {
         let dir = tempfile::tempdir().expect("directory");
-        let place: Location = dir.path().to_str().expect("a path").parse().expect("a place");
+        let destination: Location = dir.path().to_str().expect("a path").parse().expect("a place");
         for segment in segments(3, None) {
             let file = dir.path().join(&segment.name);
             std::fs::create_dir_all(file.parent().expect("a parent")).expect("directory");
             std::fs::write(file, "log").expect("write");
         }
         let output = Output::new(false);
-        let left = async || listing::segments(&place, output).await.expect("list").len();
-        assert_eq!(Bounds::default().old_log(), OldLog::of_options("--every 2s"));
+        let left = async || listing::segments(&destination, output).await.expect("list").len();
+        assert_eq!(LogLimits::default().old_log(), OldLogPolicy::of_options("--every 2s"));
         // No disk has space for this many bytes.
-        let error = make_room(&place, u64::MAX, OldLog::Kept, output).await.expect_err("no room").to_string();
+        let error =
+            ensure_space(&destination, u64::MAX, OldLogPolicy::Kept, output).await.expect_err("no room").to_string();
         assert_eq!(left().await, 3, "{error}");
         assert!(error.contains("Free space") && error.contains("KONSUL_ARCHIVE_KEEP=--keep-days"), "{error}");
 
-        let bounds = Bounds { keep_days: Some(30), keep_mib: None };
-        assert_eq!(bounds.old_log(), OldLog::of_options("--keep-mib=4096"));
-        make_room(&place, u64::MAX, bounds.old_log(), output).await.expect_err("no room");
+        let bounds = LogLimits { keep_days: Some(30), keep_mib: None };
+        assert_eq!(bounds.old_log(), OldLogPolicy::of_options("--keep-mib=4096"));
+        ensure_space(&destination, u64::MAX, bounds.old_log(), output).await.expect_err("no room");
         assert_eq!(left().await, 1, "the newest segment stays");
     }
 }

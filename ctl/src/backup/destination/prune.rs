@@ -1,9 +1,9 @@
 //! Removes old archives from a destination.
 
 use super::{
-    listing::{self, Shelved},
+    listing::{self, StoredArchive},
     location::Location,
-    retention::Keep,
+    retention::RetentionPolicy,
 };
 use crate::{file, output::Output};
 use konsul_api::epoch::recoveries;
@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 
 /// The decision about an archive.
 #[derive(Debug, Serialize)]
-pub(crate) struct Fate {
+pub(crate) struct PruneDecision {
     pub(crate) kept: bool,
     #[serde(flatten)]
-    pub(crate) archive: Shelved,
+    pub(crate) archive: StoredArchive,
 }
 
-pub(crate) async fn remove(place: &Location, name: &str, output: Output) -> anyhow::Result<()> {
-    match place {
+pub(crate) async fn remove(destination: &Location, name: &str, output: Output) -> anyhow::Result<()> {
+    match destination {
         // Another run may have removed the file already.
         Location::Path(dir) => file::remove(&dir.join(name)),
         Location::Bucket(address) => super::bucket::Bucket::open(address, output).await?.remove(name).await,
@@ -27,39 +27,50 @@ pub(crate) async fn remove(place: &Location, name: &str, output: Output) -> anyh
 }
 
 /// Removes log segments that no remaining archive needs, because the cluster's oldest archive contains all of their entries.
-async fn thin_out_log(place: &Location, fates: &[Fate], output: Output) -> anyhow::Result<()> {
-    for segment in listing::segments(place, output).await? {
-        let kept = fates.iter().filter(|fate| fate.kept && fate.archive.cluster_id == segment.cluster_id);
-        let is_needed = |fate: &Fate| (segment.epoch, segment.last) > (fate.archive.epoch, fate.archive.index);
+async fn remove_old_segments(
+    destination: &Location,
+    decisions: &[PruneDecision],
+    output: Output,
+) -> anyhow::Result<()> {
+    for segment in listing::segments(destination, output).await? {
+        let kept =
+            decisions.iter().filter(|decision| decision.kept && decision.archive.cluster_id == segment.cluster_id);
+        let is_needed =
+            |decision: &PruneDecision| (segment.epoch, segment.last) > (decision.archive.epoch, decision.archive.index);
         if !kept.clone().any(is_needed) && kept.count() > 0 {
-            remove(place, &segment.name, output).await?;
+            remove(destination, &segment.name, output).await?;
         }
     }
     Ok(())
 }
 
 /// Removes the archives that no rule keeps. A dry run only reports them.
-pub(crate) async fn thin_out(place: &Location, keep: Keep, dry_run: bool, output: Output) -> anyhow::Result<Vec<Fate>> {
-    let mut fates = Vec::new();
-    for of_one in histories(listing::archives(place, output).await?) {
+pub(crate) async fn apply_retention(
+    destination: &Location,
+    keep: RetentionPolicy,
+    dry_run: bool,
+    output: Output,
+) -> anyhow::Result<Vec<PruneDecision>> {
+    let mut decisions = Vec::new();
+    for of_one in group_by_history(listing::archives(destination, output).await?) {
         let days: Vec<_> = of_one.iter().map(|archive| archive.day).collect();
         let kept = keep.plan(&days);
-        fates.extend(of_one.into_iter().zip(kept).map(|(archive, kept)| Fate { kept, archive }));
+        decisions.extend(of_one.into_iter().zip(kept).map(|(archive, kept)| PruneDecision { kept, archive }));
     }
     if !dry_run {
-        for fate in fates.iter().filter(|fate| !fate.kept) {
-            remove(place, &fate.archive.name, output).await?;
+        for decision in decisions.iter().filter(|decision| !decision.kept) {
+            remove(destination, &decision.archive.name, output).await?;
         }
-        thin_out_log(place, &fates, output).await?;
+        remove_old_segments(destination, &decisions, output).await?;
     }
-    Ok(fates)
+    Ok(decisions)
 }
 
 /// Groups sorted archives by cluster. The other side of a split cluster is a separate group, so that neither side removes the archives of the
 /// side that an operator may choose.
-fn histories(archives: Vec<Shelved>) -> Vec<Vec<Shelved>> {
+fn group_by_history(archives: Vec<StoredArchive>) -> Vec<Vec<StoredArchive>> {
     let mut newest_epochs = BTreeMap::new();
-    let mut groups: BTreeMap<(String, Option<u32>), Vec<Shelved>> = BTreeMap::new();
+    let mut groups: BTreeMap<(String, Option<u32>), Vec<StoredArchive>> = BTreeMap::new();
     for archive in archives {
         let (cluster, epoch) = (archive.cluster_id.clone(), archive.epoch);
         let newest = *newest_epochs.entry((cluster.clone(), recoveries(epoch))).or_insert(epoch);

@@ -1,16 +1,16 @@
 //! Checks what a backup destination holds of one cluster, without the private key: sizes, checksums, and the chain of log segments.
 
 use super::{
-    backup_index::{BackupIndex, Span},
-    listing::{self, Segment, Shelved},
+    backup_index::{BackupIndex, RestorableSpan},
+    listing::{self, Segment, StoredArchive},
     location::Location,
 };
 use crate::{
-    backup::archive::{age::Readable, stamp::Stamp},
+    backup::archive::{age::ArchiveFile, stamp::Stamp},
     checksum::Checksum,
     context::Context,
     duration::now_ms,
-    exit::{Exit, Stopped},
+    exit::{Exit, ExitError},
 };
 use anyhow::Context as _;
 use flate2::read::GzDecoder;
@@ -18,16 +18,16 @@ use konsul_api::{archive::RestorablePeriod, time::rfc3339};
 use std::{fs, io};
 
 /// Of files that are this much older than the newest archive, only the size is checked. Buckets often move them to cold storage after 30 days.
-const READ_MS_MAX: u64 = 28 * 24 * 3600 * 1000;
-const SAVE_NEW: &str = "save a new backup with `sudo konsulctl snapshot backup`";
+const READ_AGE_MS_MAX: u64 = 28 * 24 * 3600 * 1000;
+const NEW_BACKUP_HINT: &str = "save a new backup with `sudo konsulctl snapshot backup`";
 
 /// The files of the newest epoch of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Inventory {
-    place: Location,
-    pub(crate) newest: Shelved,
+    destination: Location,
+    pub(crate) newest: StoredArchive,
     /// From newest to oldest.
-    archives: Vec<Shelved>,
+    archives: Vec<StoredArchive>,
     /// In the order of the log.
     segments: Vec<Segment>,
 }
@@ -36,26 +36,26 @@ pub(crate) struct Inventory {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ExpectedLog {
     /// Gaps up to this entry were reported before.
-    pub(crate) after: u64,
+    pub(crate) gaps_reported_until: u64,
     /// This entry was archived.
-    pub(crate) last: u64,
+    pub(crate) last_index: u64,
 }
 
-fn damaged(file: &str, why: &str) -> anyhow::Error {
-    Stopped::because(Exit::Damaged, format!("{file} is damaged: {why}; remove it, and {SAVE_NEW}"))
+fn damage_error(file: &str, why: &str) -> anyhow::Error {
+    ExitError::with_code(Exit::Damaged, format!("{file} is damaged: {why}; remove it, and {NEW_BACKUP_HINT}"))
 }
 
 /// Compares a file with the stamp in its name, if it has one.
-pub(crate) fn check_file(file: &Readable) -> anyhow::Result<()> {
+pub(crate) fn check_file(file: &ArchiveFile) -> anyhow::Result<()> {
     let found = Stamp::of(Checksum::of_file(&file.path())?);
-    if Stamp::in_name(file.name()).is_some_and(|written| written != found) {
-        return Err(damaged(file.name(), "its checksum has changed"));
+    if Stamp::from_file_name(file.name()).is_some_and(|written| written != found) {
+        return Err(damage_error(file.name(), "its checksum has changed"));
     }
     Ok(())
 }
 
 /// Compares each segment of a bundle with its stamp.
-fn check_bundle(bundle: &Readable) -> anyhow::Result<()> {
+fn check_bundle(bundle: &ArchiveFile) -> anyhow::Result<()> {
     let file = fs::File::open(bundle.path()).with_context(|| format!("read {}", bundle.name()))?;
     let check = || {
         let mut archive = tar::Archive::new(GzDecoder::new(io::BufReader::new(file)));
@@ -63,62 +63,71 @@ fn check_bundle(bundle: &Readable) -> anyhow::Result<()> {
             let mut entry = entry?;
             let mut sum = Checksum::default();
             io::copy(&mut entry, &mut sum)?;
-            if Stamp::in_name(&entry.path()?.to_string_lossy()).is_some_and(|written| written != Stamp::of(sum)) {
+            if Stamp::from_file_name(&entry.path()?.to_string_lossy()).is_some_and(|written| written != Stamp::of(sum))
+            {
                 return Err(io::Error::other("the checksum of a segment has changed"));
             }
         }
         // The checksum of the compression is at the very end.
         io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
     };
-    check().map_err(|error| damaged(bundle.name(), &error.to_string()))
+    check().map_err(|error| damage_error(bundle.name(), &error.to_string()))
 }
 
 impl Inventory {
     /// Returns `None` if the destination has no archive of the cluster.
-    pub(crate) async fn list(place: &Location, cluster: &str, context: &Context) -> anyhow::Result<Option<Self>> {
-        if place.path().is_some_and(|dir| dir.try_exists().is_ok_and(|exists| !exists)) {
+    pub(crate) async fn list(destination: &Location, cluster: &str, context: &Context) -> anyhow::Result<Option<Self>> {
+        if destination.path().is_some_and(|dir| dir.try_exists().is_ok_and(|exists| !exists)) {
             return Ok(None);
         }
-        Ok(Self::of(place, listing::all(place, context.output).await?, cluster))
+        Ok(Self::of(destination, listing::all(destination, context.output).await?, cluster))
     }
 
-    fn of(place: &Location, (mut archives, mut segments): (Vec<Shelved>, Vec<Segment>), cluster: &str) -> Option<Self> {
+    fn of(
+        destination: &Location,
+        (mut archives, mut segments): (Vec<StoredArchive>, Vec<Segment>),
+        cluster: &str,
+    ) -> Option<Self> {
         let newest = archives.iter().find(|archive| archive.cluster_id == cluster)?.clone();
         archives.retain(|archive| archive.cluster_id == cluster && archive.epoch == newest.epoch);
         segments.retain(|segment| segment.cluster_id == cluster && segment.epoch == newest.epoch);
-        Some(Self { place: place.clone(), newest, archives, segments })
+        Some(Self { destination: destination.clone(), newest, archives, segments })
     }
 
     /// Returns the period that can be restored as far as names and sizes show, or `None` if no log continues the newest archive.
-    pub(crate) fn listed_span(&self) -> anyhow::Result<Option<Span>> {
+    pub(crate) fn listed_span(&self) -> anyhow::Result<Option<RestorableSpan>> {
         self.check_sizes()?;
-        self.check_chain(ExpectedLog { after: self.newest.index, last: 0 })?;
+        self.check_chain(ExpectedLog { gaps_reported_until: self.newest.index, last_index: 0 })?;
         Ok(self.span())
     }
 
-    fn span(&self) -> Option<Span> {
-        BackupIndex::of((self.archives.clone(), self.segments.clone()), &self.newest.cluster_id, now_ms()).span()
+    fn span(&self) -> Option<RestorableSpan> {
+        BackupIndex::for_cluster((self.archives.clone(), self.segments.clone()), &self.newest.cluster_id, now_ms())
+            .span()
     }
 
     fn check_sizes(&self) -> anyhow::Result<()> {
-        let archives = self.archives.iter().map(|it| (&it.name, it.bytes, Stamp::in_name(&it.name)));
-        let segments =
-            self.segments.iter().map(|it| (&it.name, it.bytes, Stamp::in_name(&it.name).filter(|_| !it.is_bundle())));
+        let archives = self.archives.iter().map(|it| (&it.name, it.bytes, Stamp::from_file_name(&it.name)));
+        let segments = self
+            .segments
+            .iter()
+            .map(|it| (&it.name, it.bytes, Stamp::from_file_name(&it.name).filter(|_| !it.is_bundle())));
         for (name, bytes, stamp) in archives.chain(segments) {
             let why = match stamp {
                 Some(stamp) if stamp.bytes != bytes => format!("it has {bytes} bytes instead of {}", stamp.bytes),
                 None if bytes == 0 => "it is empty".to_owned(),
                 Some(_) | None => continue,
             };
-            return Err(damaged(&self.place.below(name), &why));
+            return Err(damage_error(&self.destination.display_file(name), &why));
         }
         Ok(())
     }
 
     fn check_chain(&self, expected: ExpectedLog) -> anyhow::Result<()> {
         let missing = |end: u64, last: u64| {
-            let text = format!("the log entries {} to {last} are missing in {}; {SAVE_NEW}", end + 1, self.place);
-            Err(Stopped::because(Exit::Damaged, text))
+            let text =
+                format!("the log entries {} to {last} are missing in {}; {NEW_BACKUP_HINT}", end + 1, self.destination);
+            Err(ExitError::with_code(Exit::Damaged, text))
         };
         let base = self.newest.index;
         // Old log is removed from its beginning, so nothing is expected before the first segment.
@@ -129,13 +138,15 @@ impl Inventory {
             if before > reached {
                 return missing(reached, before);
             }
-            if let Some(end) = end.filter(|end| before > *end && before > expected.after && segment.continues()) {
+            if let Some(end) =
+                end.filter(|end| before > *end && before > expected.gaps_reported_until && segment.continues())
+            {
                 return missing(end, before);
             }
             end = end.max(Some(segment.last));
         }
         let reached = end.unwrap_or(0).max(base);
-        if expected.last > reached { missing(reached, expected.last) } else { Ok(()) }
+        if expected.last_index > reached { missing(reached, expected.last_index) } else { Ok(()) }
     }
 
     /// Reads the files back, and returns the period that they can restore.
@@ -144,7 +155,7 @@ impl Inventory {
         // The other jobs may have bundled or removed files in the meantime.
         if first.is_err()
             && let Some(changed) =
-                Self::list(&self.place, &self.newest.cluster_id, context).await?.filter(|now| now != self)
+                Self::list(&self.destination, &self.newest.cluster_id, context).await?.filter(|now| now != self)
         {
             return changed.read_once(expected, context).await;
         }
@@ -155,18 +166,18 @@ impl Inventory {
         self.check_sizes()?;
         self.check_chain(expected)?;
         let newest_ms = self.newest.created_ms();
-        self.archives.retain(|archive| newest_ms.saturating_sub(archive.created_ms()) <= READ_MS_MAX);
+        self.archives.retain(|archive| newest_ms.saturating_sub(archive.created_ms()) <= READ_AGE_MS_MAX);
         let first = self.archives.last().map_or(0, |oldest| oldest.index);
         self.segments.retain(|segment| segment.last > first);
         for archive in &self.archives {
-            check_file(&archive.place()?.fetch(context).await?)?;
+            check_file(&archive.location()?.fetch(context).await?)?;
         }
         let names: Vec<&str> = self.segments.iter().map(|segment| segment.name.as_str()).collect();
-        let check = |number: usize, file: Readable| {
+        let check = |number: usize, file: ArchiveFile| {
             if self.segments[number].is_bundle() { check_bundle(&file) } else { check_file(&file) }
         };
-        self.place.fetch_each(&names, context, check).await?;
-        let unstamped = self.archives.iter().filter(|archive| Stamp::in_name(&archive.name).is_none()).count();
+        self.destination.fetch_each(&names, context, check).await?;
+        let unstamped = self.archives.iter().filter(|archive| Stamp::from_file_name(&archive.name).is_none()).count();
         if unstamped > 0 {
             context
                 .output
@@ -181,7 +192,7 @@ impl Inventory {
         let mut until_ms_min = self.newest.created_ms();
         if log_end < self.newest.index {
             // The log is archived some seconds later. The period keeps its beginning meanwhile, because the next test checks it from there.
-            self.archives.retain(|archive| (expected.after..=log_end).contains(&archive.index));
+            self.archives.retain(|archive| (expected.gaps_reported_until..=log_end).contains(&archive.index));
             until_ms_min = 0;
         }
         let Some(span) = self.span() else {
@@ -200,10 +211,10 @@ mod tests {
     use crate::backup::archive::bundle::Bundle;
 
     #[test]
-    fn a_lost_segment_is_found_but_a_time_without_log_is_no_fault() {
-        let place = Location::Path("b".into());
+    fn a_lost_segment_is_detected_but_a_period_without_archiving_is_accepted() {
+        let destination = Location::Path("b".into());
         // The archives have the indexes 10 and 30. A plus marks a segment that continues another one.
-        for (log, after, last, expected) in [
+        for (log, gaps_reported_until, last_index, expected) in [
             ("11-20 21-35+ 33-40+", 0, 40, None),
             ("21-35+", 0, 0, None),
             ("11-20 31-40", 0, 0, None),
@@ -216,15 +227,19 @@ mod tests {
         ] {
             let segment = |range: &str| {
                 let name = format!("c/e0/log/{}-20261220T140000Z-1b.kls", range.trim_end_matches('+'));
-                if range.ends_with('+') { listing::continuing(&name) } else { name }
+                if range.ends_with('+') { listing::mark_continuation(&name) } else { name }
             };
             let archives = [10, 30].map(|index| format!("c/e0/base/{index}-20261220T140000Z-1b.kbs"));
             let files = log.split_whitespace().map(segment).chain(archives).map(|name| (name, 1)).collect();
-            let inventory = Inventory::of(&place, listing::sorted(&place, files), "c").expect("archives");
-            let found = inventory.check_chain(ExpectedLog { after, last }).err().map(|error| error.to_string());
+            let inventory =
+                Inventory::of(&destination, listing::parse_and_sort(&destination, files), "c").expect("archives");
+            let found = inventory
+                .check_chain(ExpectedLog { gaps_reported_until, last_index })
+                .err()
+                .map(|error| error.to_string());
             assert_eq!(
                 found,
-                expected.map(|range| format!("the log entries {range} are missing in b; {SAVE_NEW}")),
+                expected.map(|range| format!("the log entries {range} are missing in b; {NEW_BACKUP_HINT}")),
                 "{log}"
             );
         }
@@ -232,12 +247,14 @@ mod tests {
 
     #[test]
     fn the_period_keeps_its_beginning_while_the_log_is_behind_the_newest_archive() {
-        let place = Location::Path("b".into());
+        let destination = Location::Path("b".into());
         let names =
             ["base/10-20261220T140000Z-1b.kbs", "log/11-28-20261220T150000Z-1b.kls", "base/30-20261220T150005Z-1b.kbs"];
         let files = names.map(|name| (format!("c/e0/{name}"), 1)).into();
-        let inventory = Inventory::of(&place, listing::sorted(&place, files), "c").expect("archives");
-        let [kept, renewed] = [10, 30].map(|after| inventory.clone().period(ExpectedLog { after, last: 0 }));
+        let inventory =
+            Inventory::of(&destination, listing::parse_and_sort(&destination, files), "c").expect("archives");
+        let [kept, renewed] = [10, 30]
+            .map(|gaps_reported_until| inventory.clone().period(ExpectedLog { gaps_reported_until, last_index: 0 }));
         assert_eq!(kept.from_index, 10);
         assert!(kept.until.as_str() < "2026-12-20T15:00:05", "{kept:?}");
         assert_eq!((renewed.from_index, renewed.from.as_str()), (30, "2026-12-20T15:00:06.000Z"));
@@ -248,7 +265,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("directory");
         let file = |bytes: &[u8]| {
             fs::write(dir.path().join("file"), bytes).expect("write");
-            Readable::file(&dir.path().join("file"))
+            ArchiveFile::file(&dir.path().join("file"))
         };
         let stamp = Stamp::of(Checksum::of_file(&file(b"log").path()).expect("a sum"));
         let bundled = |bytes: &[u8]| {

@@ -5,21 +5,21 @@ use std::collections::BTreeSet;
 
 /// How many are kept of each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Keep {
+pub(crate) struct RetentionPolicy {
     pub(crate) keep_last: usize,
     pub(crate) keep_daily: usize,
     pub(crate) keep_weekly: usize,
     pub(crate) keep_monthly: usize,
 }
 
-impl Keep {
+impl RetentionPolicy {
     /// Returns the default rules: a day of hourly archives, a week of daily ones and a month of weekly ones.
-    pub(crate) fn usual() -> Self {
+    pub(crate) fn standard() -> Self {
         Self { keep_last: 24, keep_daily: 7, keep_weekly: 5, keep_monthly: 0 }
     }
 
     /// Returns whether no rule keeps anything.
-    pub(crate) fn is_nothing(self) -> bool {
+    pub(crate) fn keeps_nothing(self) -> bool {
         self.keep_last + self.keep_daily + self.keep_weekly + self.keep_monthly == 0
     }
 
@@ -53,24 +53,24 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_keeps_its_own_and_the_newest_is_never_removed() {
-        let nothing = Keep { keep_last: 0, keep_daily: 0, keep_weekly: 0, keep_monthly: 0 };
+    fn retention_rules_are_independent_and_the_newest_archive_is_always_kept() {
+        let nothing = RetentionPolicy { keep_last: 0, keep_daily: 0, keep_weekly: 0, keep_monthly: 0 };
         // Two archives per day for 70 days.
         let days: Vec<NaiveDate> = (0..140).map(|n| day(20_000 - n / 2)).collect();
-        let kept = |keep: Keep| {
+        let kept = |keep: RetentionPolicy| {
             let plan = keep.plan(&days);
             (0..days.len()).filter(|n| plan[*n]).collect::<Vec<_>>()
         };
         assert_eq!(kept(nothing), [0]);
-        assert_eq!(kept(Keep { keep_last: 3, ..nothing }), [0, 1, 2]);
-        assert_eq!(kept(Keep { keep_daily: 3, ..nothing }), [0, 2, 4]);
-        assert_eq!(kept(Keep { keep_weekly: 3, ..nothing }).len(), 3);
+        assert_eq!(kept(RetentionPolicy { keep_last: 3, ..nothing }), [0, 1, 2]);
+        assert_eq!(kept(RetentionPolicy { keep_daily: 3, ..nothing }), [0, 2, 4]);
+        assert_eq!(kept(RetentionPolicy { keep_weekly: 3, ..nothing }).len(), 3);
         // The 70 days before day 20,000 are in four months.
-        assert_eq!(kept(Keep { keep_monthly: 12, ..nothing }).len(), 4);
-        assert_eq!(kept(Keep { keep_last: 500, ..nothing }).len(), 140);
+        assert_eq!(kept(RetentionPolicy { keep_monthly: 12, ..nothing }).len(), 4);
+        assert_eq!(kept(RetentionPolicy { keep_last: 500, ..nothing }).len(), 140);
         assert!(nothing.plan(&[]).is_empty());
         // A day without an archive does not count.
         let with_a_gap = [day(20_000), day(19_000), day(18_000)];
-        assert_eq!(Keep { keep_daily: 2, ..nothing }.plan(&with_a_gap), [true, true, false]);
+        assert_eq!(RetentionPolicy { keep_daily: 2, ..nothing }.plan(&with_a_gap), [true, true, false]);
     }
 }

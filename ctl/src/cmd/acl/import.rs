@@ -4,7 +4,7 @@ use crate::{
     context::Context,
     exit::Exit,
     import::{
-        acl::{self, Imported},
+        acl::{self, ImportSummary},
         transfer,
     },
     server::Server,
@@ -34,14 +34,14 @@ pub(crate) struct Import {
 pub(super) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit> {
     let source = transfer::source(&args.from, Some(&args.token_file), context)?;
     let done = acl::import(&source, context).await?;
-    context.output.result(&done, || in_words(&done))?;
+    context.output.result(&done, || describe(&done))?;
     Ok(if done.report.left.is_empty() { Exit::Done } else { Exit::Failed })
 }
 
-fn in_words(done: &Imported) -> String {
-    let Imported { policies, roles, tokens, auth_methods, binding_rules, report } = done;
+fn describe(done: &ImportSummary) -> String {
+    let ImportSummary { policies, roles, tokens, auth_methods, binding_rules, report } = done;
     format!(
         "imported: {policies} policies, {roles} roles, {tokens} tokens, {auth_methods} auth methods, {binding_rules} binding rules{}",
-        report.in_words()
+        report.describe()
     )
 }

@@ -8,7 +8,7 @@ mod refusals;
 mod token;
 
 use crate::{
-    acl::{ANONYMOUS, ANONYMOUS_POLICY},
+    acl::{ANONYMOUS_POLICY, ANONYMOUS_TOKEN_ID},
     client::{ApiRequest, Client},
     context::Context,
     exit::{Exit, usage},
@@ -57,7 +57,7 @@ pub(crate) enum Acl {
                       Examples:\n  konsulctl acl can key:write app/color\n  konsulctl acl can service:write web\n  \
                       konsulctl acl can operator:read"
     )]
-    Can(Right),
+    Can(Permission),
     /// List the tokens that allow an operation
     #[command(
         after_help = "The list omits administrators of a node, who may do everything, and applications that could log \
@@ -66,7 +66,7 @@ pub(crate) enum Acl {
                       sudo konsulctl acl who key:read app/color\n  \
                       sudo konsulctl acl who acl:write"
     )]
-    Who(Right),
+    Who(Permission),
     /// Create, list and delete tokens
     #[command(subcommand)]
     Token(token::Tokens),
@@ -133,7 +133,7 @@ pub(crate) enum Administrators {
 
 /// An operation.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Right {
+pub(crate) struct Permission {
     /// Kind of rule and access level, as in key:write
     #[arg(value_name = "KIND:ACCESS")]
     right: String,
@@ -146,14 +146,14 @@ pub(crate) async fn run(acl: Acl, context: &Context) -> anyhow::Result<Exit> {
     match acl {
         Acl::Enable(args) => enable(&args, context).await,
         Acl::Disable => {
-            let now = set(Mode::Off, None, &context.client).await?;
+            let now = set_mode(Mode::Off, None, &context.client).await?;
             context.output.result(&now, || "Every client may do everything.".to_owned())
         }
         Acl::Administration { who } => administration(who, context).await,
         Acl::Status => context.show(&ApiRequest::get("/v1/acl/mode"), status).await,
         Acl::Refusals(args) => refusals::run(&args, context).await,
-        Acl::Can(right) => can(&right, context).await,
-        Acl::Who(right) => who(&right, context).await,
+        Acl::Can(permission) => can(&permission, context).await,
+        Acl::Who(permission) => who(&permission, context).await,
         Acl::Token(args) => token::run(args, context).await,
         Acl::Policy(args) => policy::run(args, context).await,
         Acl::Role(args) => object::roles(args, context).await,
@@ -172,7 +172,7 @@ async fn mode(context: &Context) -> anyhow::Result<ModeResponse> {
     Ok(context.client.get("/v1/acl/mode").await?)
 }
 
-async fn set(mode: Mode, key_list: Option<bool>, client: &Client) -> anyhow::Result<ModeResponse> {
+async fn set_mode(mode: Mode, key_list: Option<bool>, client: &Client) -> anyhow::Result<ModeResponse> {
     let request = ApiRequest::put("/v1/acl/mode").json(&ModeRequest { mode, administration: None, key_list })?;
     Ok(client.json(&request).await?)
 }
@@ -184,31 +184,31 @@ async fn enable(args: &Enable, context: &Context) -> anyhow::Result<Exit> {
     // Access control is enforced only after clients have the permissions that they need.
     if !before.bootstrapped {
         now.mode = if before.mode == Mode::Off { Mode::Watch } else { before.mode };
-        secret = Some(first_token(before.mode, context).await?.id);
+        secret = Some(bootstrap_token(before.mode, context).await?.id);
     } else if before.mode == Mode::Off && args.anonymous.is_some() {
-        now = set(Mode::Watch, None, &context.client).await?;
+        now = set_mode(Mode::Watch, None, &context.client).await?;
     }
     let token = secret.as_deref().map(HeaderValue::from_str).transpose()?;
-    let client = context.client.again().by(token);
+    let client = context.client.recreate().with_token(token);
     let at_first = secret.as_ref().map(|_| Anonymous::Discovery);
     if let Some(anonymous) = args.anonymous.or(at_first) {
-        give_anonymous(anonymous, &client).await?;
+        grant_anonymous(anonymous, &client).await?;
     }
     // Setting the mode `watch` clears the list of refusals.
     if args.watch || now.mode != wanted || args.key_list.is_some_and(|key_list| key_list != now.key_list) {
-        now = set(wanted, args.key_list, &client).await?;
+        now = set_mode(wanted, args.key_list, &client).await?;
     }
     let is_first = secret.is_some();
     let secret = secret.unwrap_or_default();
     context.output.result(&json!({ "mode": now.mode, "token": secret }), || secret.clone())?;
-    let told = match wanted {
+    let reported = match wanted {
         Mode::Watch => {
             "Nothing is refused yet. List what would be refused with `konsulctl acl refusals`, and give these clients \
              tokens."
         }
         Mode::Off | Mode::On => "Requests that a token does not allow are refused from now on.",
     };
-    context.output.note(told);
+    context.output.note(reported);
     if is_first {
         context.output.note("This is the first management token. It allows everything: keep it in a safe place.");
     }
@@ -216,23 +216,23 @@ async fn enable(args: &Enable, context: &Context) -> anyhow::Result<Exit> {
 }
 
 /// Creates the first token. If access control is off, the same step sets it to watch, so that no other client can get the token.
-async fn first_token(now: Mode, context: &Context) -> anyhow::Result<BootstrapResponse> {
+async fn bootstrap_token(now: Mode, context: &Context) -> anyhow::Result<BootstrapResponse> {
     let mode = (now == Mode::Off).then(|| Mode::Watch.word());
     let path = Path::new("/v1/acl/bootstrap").with_some("mode", mode);
     Ok(context.client.json(&ApiRequest::put(path)).await?)
 }
 
 /// Sets the permissions of clients without a token.
-async fn give_anonymous(anonymous: Anonymous, client: &Client) -> anyhow::Result<()> {
+async fn grant_anonymous(anonymous: Anonymous, client: &Client) -> anyhow::Result<()> {
     let mut links = Vec::new();
     if anonymous == Anonymous::Discovery {
         let policy = json!({ "Name": ANONYMOUS_POLICY, "Rules": ANONYMOUS_RULES,
             "Description": "For clients without a token: DNS, HAProxy, Prometheus" });
-        policy::provide(&policy, client).await?;
+        policy::create_if_missing(&policy, client).await?;
         links.push(Link { name: ANONYMOUS_POLICY.to_owned(), ..Link::default() });
     }
     let token = json!({ "Description": "Anonymous Token", "Policies": links });
-    let request = ApiRequest::put(format!("/v1/acl/token/{ANONYMOUS}")).json(&token)?;
+    let request = ApiRequest::put(format!("/v1/acl/token/{ANONYMOUS_TOKEN_ID}")).json(&token)?;
     let _changed: Token = client.json(&request).await?;
     Ok(())
 }
@@ -268,7 +268,7 @@ fn status(now: &ModeResponse) -> String {
     ])
 }
 
-impl Right {
+impl Permission {
     /// Returns the kind of rule and the access level.
     fn parts(&self) -> anyhow::Result<(&str, &str)> {
         let wrong = || usage(format!("{:?} is not a permission; write it like key:write or service:read", self.right));
@@ -276,24 +276,24 @@ impl Right {
     }
 }
 
-async fn can(right: &Right, context: &Context) -> anyhow::Result<Exit> {
-    let (resource, access) = right.parts()?;
-    let question = Authorization {
+async fn can(permission: &Permission, context: &Context) -> anyhow::Result<Exit> {
+    let (resource, access) = permission.parts()?;
+    let prompt = Authorization {
         resource: resource.to_owned(),
         access: access.to_owned(),
-        segment: right.name.clone(),
+        segment: permission.name.clone(),
         allow: false,
     };
-    let request = ApiRequest::post("/v1/internal/acl/authorize").json(&[question])?;
-    let answers: Vec<Authorization> = context.client.json(&request).await?;
-    let is_allowed = answers.first().is_some_and(|answer| answer.allow);
-    context.output.result(&answers, || yes_no(is_allowed).to_owned())?;
+    let request = ApiRequest::post("/v1/internal/acl/authorize").json(&[prompt])?;
+    let responses: Vec<Authorization> = context.client.json(&request).await?;
+    let is_allowed = responses.first().is_some_and(|response| response.allow);
+    context.output.result(&responses, || yes_no(is_allowed).to_owned())?;
     Ok(if is_allowed { Exit::Done } else { Exit::Failed })
 }
 
-async fn who(right: &Right, context: &Context) -> anyhow::Result<Exit> {
-    right.parts()?;
-    let path = Path::new("/v1/acl/who").with("right", &right.right).with("name", &right.name);
+async fn who(permission: &Permission, context: &Context) -> anyhow::Result<Exit> {
+    permission.parts()?;
+    let path = Path::new("/v1/acl/who").with("right", &permission.right).with("name", &permission.name);
     let tokens: Vec<Token> = context.client.get(path).await?;
     context.output.list(&tokens, "no token allows it", || token::table(&tokens))
 }

@@ -26,10 +26,10 @@ pub(crate) enum Roles {
     List,
     /// Print a role
     #[command(after_help = "Examples:\n  konsulctl acl role show app")]
-    Show(Named),
+    Show(ObjectName),
     /// Delete a role: tokens lose its permissions
     #[command(after_help = "Examples:\n  konsulctl acl role delete app")]
-    Delete(Named),
+    Delete(ObjectName),
 }
 
 /// `konsulctl acl method …`.
@@ -48,10 +48,10 @@ pub(crate) enum Methods {
     List,
     /// Print an auth method
     #[command(after_help = "Examples:\n  konsulctl acl method show nomad")]
-    Show(Named),
+    Show(ObjectName),
     /// Delete an auth method, and all tokens of its logins
     #[command(after_help = "Examples:\n  konsulctl acl method delete nomad")]
-    Delete(Named),
+    Delete(ObjectName),
 }
 
 /// `konsulctl acl rule …`.
@@ -67,10 +67,10 @@ pub(crate) enum Rules {
     List,
     /// Print a binding rule
     #[command(after_help = "Examples:\n  konsulctl acl rule show 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d")]
-    Show(Named),
+    Show(ObjectName),
     /// Delete a binding rule
     #[command(after_help = "Examples:\n  konsulctl acl rule delete 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d")]
-    Delete(Named),
+    Delete(ObjectName),
 }
 
 /// The arguments of `write`.
@@ -83,7 +83,7 @@ pub(crate) struct File {
 
 /// An existing object.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Named {
+pub(crate) struct ObjectName {
     /// Name or ID
     #[arg(value_name = "NAME")]
     pub(super) name: String,
@@ -119,7 +119,7 @@ pub(super) async fn rules(rules: Rules, context: &Context) -> anyhow::Result<Exi
 impl Kind {
     pub(super) async fn write(&self, wanted: &Value, context: &Context) -> anyhow::Result<Exit> {
         let written = |written: &Value| format!("written: {}", text(written, self.columns[0].1));
-        context.show(&self.request(wanted, context).await?, written).await
+        context.show(&self.upsert_request(wanted, context).await?, written).await
     }
 
     async fn write_file(&self, File { file }: &File, context: &Context) -> anyhow::Result<Exit> {
@@ -135,13 +135,13 @@ impl Kind {
         context.output.result(&all, || output::table(&names, all.iter().map(row)))
     }
 
-    async fn show(&self, args: &Named, context: &Context) -> anyhow::Result<Exit> {
-        let object = self.found(&args.name, context).await?;
+    async fn show(&self, args: &ObjectName, context: &Context) -> anyhow::Result<Exit> {
+        let object = self.read(&args.name, context).await?;
         context.output.result(&object, || format!("{object:#}"))
     }
 
-    pub(super) async fn delete(&self, args: &Named, context: &Context) -> anyhow::Result<Exit> {
-        let object = self.found(&args.name, context).await?;
+    pub(super) async fn delete(&self, args: &ObjectName, context: &Context) -> anyhow::Result<Exit> {
+        let object = self.read(&args.name, context).await?;
         let _done: bool = context.client.json(&ApiRequest::delete(self.path(&object))).await?;
         context.output.result(&object, || format!("deleted: {}", args.name))
     }

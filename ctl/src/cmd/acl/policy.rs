@@ -1,6 +1,6 @@
 //! `konsulctl acl policy`: named sets of rules.
 
-use super::object::Named;
+use super::object::ObjectName;
 use crate::{
     acl::POLICY,
     client::{ApiRequest, Client},
@@ -21,10 +21,10 @@ pub(crate) enum Policies {
     List,
     /// Print the rules of a policy
     #[command(after_help = "Examples:\n  konsulctl acl policy show web")]
-    Show(Named),
+    Show(ObjectName),
     /// Delete a policy: tokens lose its permissions
     #[command(after_help = "Examples:\n  konsulctl acl policy delete web")]
-    Delete(Named),
+    Delete(ObjectName),
 }
 
 /// `konsulctl acl policy write`.
@@ -52,8 +52,8 @@ pub(super) async fn run(policies: Policies, context: &Context) -> anyhow::Result
     match policies {
         Policies::Write(args) => write(&args, context).await,
         Policies::List => POLICY.list(context).await,
-        Policies::Show(Named { name }) => {
-            let policy = POLICY.found(&name, context).await?;
+        Policies::Show(ObjectName { name }) => {
+            let policy = POLICY.read(&name, context).await?;
             context.output.result(&policy, || text(&policy, "Rules").trim_end().to_owned())
         }
         Policies::Delete(args) => POLICY.delete(&args, context).await,
@@ -64,7 +64,7 @@ async fn write(args: &Write, context: &Context) -> anyhow::Result<Exit> {
     let Write { name, file, description } = args;
     // Not in the servers: all of their versions must read a stored policy alike.
     let rules = hcl::with_line_feeds(file::read_text(file)?);
-    let before = POLICY.listed(&[name], context).await?.unwrap_or_default();
+    let before = POLICY.find_summary(&[name], context).await?.unwrap_or_default();
     let description = description.as_deref().unwrap_or_else(|| text(&before, "Description"));
     // Without its datacenters, a policy for another datacenter would begin to apply here.
     let datacenters = before["Datacenters"].as_array().cloned().unwrap_or_default();
@@ -73,10 +73,10 @@ async fn write(args: &Write, context: &Context) -> anyhow::Result<Exit> {
 }
 
 /// Creates a policy, unless there is one of this name, which an operator may have changed.
-pub(super) async fn provide(policy: &Value, client: &Client) -> anyhow::Result<()> {
+pub(super) async fn create_if_missing(policy: &Value, client: &Client) -> anyhow::Result<()> {
     let known = POLICY.all(client).await?;
     if !known.iter().any(|known| known["Name"] == policy["Name"]) {
-        let _made: Value = client.json(&ApiRequest::put(POLICY.one).json(policy)?).await?;
+        let _made: Value = client.json(&ApiRequest::put(POLICY.object_path).json(policy)?).await?;
     }
     Ok(())
 }

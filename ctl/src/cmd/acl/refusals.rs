@@ -1,12 +1,12 @@
 //! `konsulctl acl refusals`: lists the permissions that clients lacked, or prints rules that would grant them.
 
 use crate::{
-    acl::ANONYMOUS,
+    acl::ANONYMOUS_TOKEN_ID,
     client::ApiRequest,
     cluster::silent_agents,
     context::Context,
     duration::now_ms,
-    exit::{Exit, Stopped},
+    exit::{Exit, ExitError},
     output,
 };
 use konsul_api::{acl::Refusal, headers};
@@ -31,11 +31,11 @@ pub(crate) struct Refusals {
 }
 
 pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Exit> {
-    let answer = context.client.ask(&ApiRequest::get("/v1/acl/refusals")).await?;
-    let forgotten: u64 = answer.header(headers::DROPPED_REFUSALS).and_then(|count| count.parse().ok()).unwrap_or(0);
-    let unreached = answer.header(headers::UNREACHED_SERVERS).map(str::to_owned);
-    let since = answer.header(headers::RECORDED_SINCE).map(str::to_owned);
-    let refusals: Vec<Refusal> = answer.json().await?;
+    let response = context.client.send_ok(&ApiRequest::get("/v1/acl/refusals")).await?;
+    let forgotten: u64 = response.header(headers::DROPPED_REFUSALS).and_then(|count| count.parse().ok()).unwrap_or(0);
+    let unreached = response.header(headers::UNREACHED_SERVERS).map(str::to_owned);
+    let since = response.header(headers::RECORDED_SINCE).map(str::to_owned);
+    let refusals: Vec<Refusal> = response.json().await?;
     if forgotten > 0 {
         let text = format!(
             "{forgotten} more refusals are not in this list: grant the missing permissions, and run this command again"
@@ -61,7 +61,7 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
         Some(names) => {
             let text =
                 format!("the list is incomplete: these servers did not answer, or run an older version: {names}");
-            return Err(Stopped::because(Exit::Partial, text));
+            return Err(ExitError::with_code(Exit::Partial, text));
         }
         None => {
             context.output.note("this server runs an older version and lists only its own; run this on each server")
@@ -69,7 +69,7 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
     }
     if !silent.is_empty() {
         let text = format!("the list is incomplete: these agents are silent: {}", silent.join(", "));
-        return Err(Stopped::because(Exit::Partial, text));
+        return Err(ExitError::with_code(Exit::Partial, text));
     }
     Ok(Exit::Done)
 }
@@ -97,7 +97,7 @@ fn table(refusals: &[Refusal], nothing: &str) -> String {
 fn client(refusal: &Refusal) -> String {
     let token = match refusal.accessor.as_str() {
         "" => "unknown token",
-        ANONYMOUS => "no token",
+        ANONYMOUS_TOKEN_ID => "no token",
         accessor => accessor,
     };
     if refusal.from.is_empty() { token.to_owned() } else { format!("{token} at {}", refusal.from) }
@@ -108,8 +108,8 @@ fn policies(refusals: &[Refusal]) -> BTreeMap<String, String> {
     let mut rules: BTreeMap<String, BTreeMap<(String, String), BTreeSet<&str>>> = BTreeMap::new();
     // A refusal without a resource was caused by an unknown token, and no rule would help.
     for refusal in refusals.iter().filter(|refusal| !refusal.resource.is_empty()) {
-        let folder = refusal.name.rfind('/').filter(|_| refusal.resource == "key" && !refusal.prefix);
-        let (kind, name) = match folder {
+        let directory = refusal.name.rfind('/').filter(|_| refusal.resource == "key" && !refusal.prefix);
+        let (kind, name) = match directory {
             Some(at) => ("key_prefix".to_owned(), refusal.name[..=at].to_owned()),
             None if refusal.prefix => (format!("{}_prefix", refusal.resource), refusal.name.clone()),
             None => (refusal.resource.clone(), refusal.name.clone()),
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn refusals_become_the_rules_that_would_allow_them() {
         let refusal = |resource: &str, name: &str, prefix, access: &str| Refusal {
-            accessor: ANONYMOUS.to_owned(),
+            accessor: ANONYMOUS_TOKEN_ID.to_owned(),
             from: "10.0.0.7".to_owned(),
             missing: String::new(),
             resource: resource.to_owned(),

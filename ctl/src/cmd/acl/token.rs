@@ -77,7 +77,7 @@ pub(super) async fn run(tokens: Tokens, context: &Context) -> anyhow::Result<Exi
 }
 
 /// Returns the name and the rules of the policy that a known application needs.
-fn known(client: &str) -> anyhow::Result<(String, String)> {
+fn preset_policy(client: &str) -> anyhow::Result<(String, String)> {
     let (program, name) = client.split_once(':').unwrap_or((client, ""));
     let is_valid = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
     let rules = match (program, name) {
@@ -109,12 +109,12 @@ async fn create(args: &Create, context: &Context) -> anyhow::Result<Exit> {
     if args.management {
         policies.push("global-management".to_owned());
     }
-    let known = args.client.as_deref().map(known).transpose()?;
+    let known = args.client.as_deref().map(preset_policy).transpose()?;
     if policies.is_empty() && args.role.is_empty() && args.service.is_empty() && known.is_none() {
         return Err(usage("specify what the token allows with --policy, --role, --service, --for or --management"));
     }
     if let Some((name, rules)) = known {
-        policy::provide(&json!({ "Name": name, "Rules": rules }), &context.client).await?;
+        policy::create_if_missing(&json!({ "Name": name, "Rules": rules }), &context.client).await?;
         policies.push(name);
     }
     let secret = args.secret_file.as_deref().map(file::read_text).transpose()?.unwrap_or_default();
@@ -127,7 +127,7 @@ async fn create(args: &Create, context: &Context) -> anyhow::Result<Exit> {
         "Policies": links(policies),
         "Roles": links(args.role.clone()),
         "ServiceIdentities": services.collect::<Vec<_>>(),
-        "ExpirationTTL": args.ttl.map(duration::query).unwrap_or_default(),
+        "ExpirationTTL": args.ttl.map(duration::to_query).unwrap_or_default(),
     });
     let token: Token = context.client.json(&ApiRequest::put("/v1/acl/token").json(&body)?).await?;
     context.output.result(&token, || token.secret_id.clone())?;

@@ -5,16 +5,16 @@ mod show;
 use crate::{
     apply::{
         Differences, cluster, differences,
-        directory::{Folder, LeftOut},
+        directory::{Directory, LeftOutFile},
         init, is_temporary,
-        plan::{Shown, Step},
-        read_folder,
+        plan::{Step, StepId},
+        read_directory,
         validate::Validator,
     },
     client::ClientError,
     context::Context,
-    exit::{Exit, Stopped, unmet, usage},
-    output::{ReaderGone, counted},
+    exit::{Exit, ExitError, unmet, usage},
+    output::{StdoutClosed, counted},
     prompt,
 };
 use anyhow::{Context as _, bail};
@@ -24,8 +24,8 @@ use std::{collections::HashSet, path::PathBuf, time::Duration};
 use tokio::time::{self as clock, Instant};
 
 /// How long steps are tried again while the cluster has no leader.
-const PATIENCE: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(300);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// `konsulctl diff`.
 #[derive(Debug, clap::Args)]
@@ -41,7 +41,7 @@ const PAUSE: Duration = Duration::from_millis(300);
 pub(crate) struct Diff {
     /// Directory with the configuration
     #[arg(value_name = "DIR")]
-    folder: PathBuf,
+    directory: PathBuf,
     /// Do not print the values of keys, for example in the log of a CI job
     #[arg(long)]
     hide_values: bool,
@@ -66,7 +66,7 @@ pub(crate) struct Diff {
 pub(crate) struct Apply {
     /// Directory with the configuration
     #[arg(value_name = "DIR")]
-    folder: PathBuf,
+    directory: PathBuf,
     /// Write the keys with this prefix into the directory, and change nothing in the cluster
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["prune", "yes", "hide_values"])]
     init: Option<String>,
@@ -96,81 +96,81 @@ enum Prune {
 
 pub(crate) async fn run_diff(diff: &Diff, context: &Context) -> anyhow::Result<Exit> {
     compare(diff, context).await.map_err(|error| {
-        let has_own_code = error.is::<Stopped>() || error.is::<ReaderGone>();
+        let has_own_code = error.is::<ExitError>() || error.is::<StdoutClosed>();
         let is_leaderless = error.chain().filter_map(|cause| cause.downcast_ref()).any(ClientError::is_leaderless);
         // As with diff(1), code 1 is a difference.
-        if has_own_code || is_leaderless { error } else { Stopped::because(Exit::Usage, format!("{error:#}")) }
+        if has_own_code || is_leaderless { error } else { ExitError::with_code(Exit::Usage, format!("{error:#}")) }
     })
 }
 
 async fn compare(diff: &Diff, context: &Context) -> anyhow::Result<Exit> {
-    let folder = read_folder(&diff.folder, diff.literal, context).await?;
-    let Differences { steps, left_out } = differences(&folder, &Validator::new(context), context).await?;
+    let directory = read_directory(&diff.directory, diff.literal, context).await?;
+    let Differences { steps, left_out } = differences(&directory, &Validator::new(context), context).await?;
     let style = Style { is_applied: false, hides_values: diff.hide_values };
-    match show::steps(&steps, style, context).await.and_then(|()| show::left_out(&left_out, context)) {
+    match show::steps(&steps, style, context).await.and_then(|()| show::print_skipped(&left_out, context)) {
         // A closed pipe does not change the exit code.
-        Err(error) if error.is::<ReaderGone>() => {}
+        Err(error) if error.is::<StdoutClosed>() => {}
         printed => printed?,
     }
     if !steps.is_empty() || !left_out.is_empty() {
         return Ok(Exit::Failed);
     }
-    context.output.note(&format!("no difference in {}", folder.compared()));
+    context.output.note(&format!("no difference in {}", directory.describe_scope()));
     Ok(Exit::Done)
 }
 
 /// What `apply` has shown and done so far.
 #[derive(Debug, Default)]
 struct Progress {
-    shown: HashSet<Shown>,
+    shown: HashSet<StepId>,
     /// The number of changes that were made.
-    made: usize,
+    applied: usize,
     /// The number of differences that stay: keys that are locked, or would only be deleted with `--prune`, and files that are left
     /// out.
-    left: usize,
-    left_out: Vec<LeftOut>,
+    remaining: usize,
+    left_out: Vec<LeftOutFile>,
 }
 
 impl Progress {
-    fn in_words(&self) -> String {
-        let made = counted(to_u64(self.made), "change");
-        if self.made == 0 { "nothing was changed".to_owned() } else { format!("{made} made, the rest was not") }
+    fn describe(&self) -> String {
+        let made = counted(to_u64(self.applied), "change");
+        if self.applied == 0 { "nothing was changed".to_owned() } else { format!("{made} made, the rest was not") }
     }
 }
 
 pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit> {
     if let Some(prefix) = &apply.init {
-        let count = init::run(&apply.folder, prefix, &apply.ignore, context).await?;
-        let shown = format!("{} written to {}", counted(count, "key"), apply.folder.display());
+        let count = init::run(&apply.directory, prefix, &apply.ignore, context).await?;
+        let shown = format!("{} written to {}", counted(count, "key"), apply.directory.display());
         return context.output.result(&serde_json::json!({ "keys": count }), || shown);
     }
-    let folder = read_folder(&apply.folder, apply.literal, context).await?;
+    let directory = read_directory(&apply.directory, apply.literal, context).await?;
     let validator = Validator::new(context);
     let mut progress = Progress::default();
     let mut deadline = None;
     loop {
-        match Box::pin(attempt(apply, &folder, &validator, &mut progress, context)).await {
+        match Box::pin(attempt(apply, &directory, &validator, &mut progress, context)).await {
             Ok(true) => break,
             Ok(false) => deadline = None,
             // Each step names the wanted state, so the next plan contains what is still missing.
             Err(error) if !progress.shown.is_empty() && is_temporary(&error) => {
-                if Instant::now() > *deadline.get_or_insert_with(|| Instant::now() + PATIENCE) {
-                    return Err(error.context(format!("{}; run this again to continue", progress.in_words())));
+                if Instant::now() > *deadline.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT) {
+                    return Err(error.context(format!("{}; run this again to continue", progress.describe())));
                 }
                 context.output.waiting("the cluster does not answer; trying again");
-                clock::sleep(PAUSE).await;
+                clock::sleep(RETRY_DELAY).await;
             }
-            Err(error) if progress.made > 0 => return Err(error.context(progress.in_words())),
+            Err(error) if progress.applied > 0 => return Err(error.context(progress.describe())),
             Err(error) => return Err(error),
         }
     }
-    show::left_out(&progress.left_out, context)?;
-    let Progress { made, left, .. } = progress;
-    let done = serde_json::json!({ "changed": made > 0, "changes": made, "left": left });
+    show::print_skipped(&progress.left_out, context)?;
+    let Progress { applied, remaining, .. } = progress;
+    let done = serde_json::json!({ "changed": applied > 0, "changes": applied, "left": remaining });
     let same = "the cluster matches the directory";
-    context.output.step("apply", &done, || match left {
+    context.output.step("apply", &done, || match remaining {
         0 => same.to_owned(),
-        left => format!("{same}, except {} that `konsulctl diff` shows", counted(to_u64(left), "difference")),
+        remaining => format!("{same}, except {} that `konsulctl diff` shows", counted(to_u64(remaining), "difference")),
     })?;
     Ok(Exit::Done)
 }
@@ -179,59 +179,61 @@ pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit
 /// something meanwhile.
 async fn attempt(
     apply: &Apply,
-    folder: &Folder,
+    directory: &Directory,
     validator: &Validator<'_>,
     progress: &mut Progress,
     context: &Context,
 ) -> anyhow::Result<bool> {
-    let Differences { mut steps, left_out } = differences(folder, validator, context).await?;
+    let Differences { mut steps, left_out } = differences(directory, validator, context).await?;
     let all = steps.len();
-    steps.retain(|step| step.lock().is_none() && (apply.prune.is_some() || !matches!(step, Step::Delete { .. })));
-    progress.left = all - steps.len() + left_out.len();
+    steps.retain(|step| {
+        step.conflicting_lock().is_none() && (apply.prune.is_some() || !matches!(step, Step::Delete { .. }))
+    });
+    progress.remaining = all - steps.len() + left_out.len();
     progress.left_out = left_out;
     if steps.is_empty() {
         return Ok(true);
     }
-    let of_most = steps.iter().find(|step| matches!(step, Step::Delete { is_of_most: true, .. }));
+    let of_most = steps.iter().find(|step| matches!(step, Step::Delete { is_mass_deletion: true, .. }));
     if let Some(step) = of_most.filter(|_| apply.prune != Some(Prune::All)) {
-        let place = match folder.scope.owner(step.subject().1).unwrap_or_default() {
+        let place = match directory.scope.owning_prefix(step.subject().1).unwrap_or_default() {
             "" => "of the cluster".to_owned(),
             prefix => format!("below {prefix}"),
         };
         return Err(usage(format!("this would delete more than half of the keys {place}; --prune=all confirms that")));
     }
-    let new: Vec<Step> = steps.iter().filter(|step| !progress.shown.contains(&step.shown())).cloned().collect();
+    let new: Vec<Step> = steps.iter().filter(|step| !progress.shown.contains(&step.id())).cloned().collect();
     if !new.is_empty() {
         let is_repeated = !progress.shown.is_empty();
         if apply.yes && is_repeated {
             let names: Vec<String> = new.iter().map(|step| text::escape_name(step.subject().1)).collect();
-            let (made, names) = (progress.in_words(), names.join(", "));
+            let (made, names) = (progress.describe(), names.join(", "));
             let why = format!("another client changed this meanwhile, so it was not overwritten: {names}; {made}");
             return Err(unmet(why));
         }
         match show::steps(&new, Style { is_applied: true, hides_values: apply.hide_values }, context).await {
             // The changes are confirmed, whether somebody reads them or not.
-            Err(error) if apply.yes && error.is::<ReaderGone>() => {}
+            Err(error) if apply.yes && error.is::<StdoutClosed>() => {}
             printed => printed?,
         }
-        let allowed = cluster::check_rights(&new, context).await;
+        let allowed = cluster::check_permissions(&new, context).await;
         // After a change, the caller adds how many were made.
-        if progress.made == 0 {
+        if progress.applied == 0 {
             allowed.context("nothing was changed")?;
         } else {
             allowed?;
         }
-        let question = match (counted(to_u64(steps.len()), "change"), steps.len() - new.len()) {
+        let prompt = match (counted(to_u64(steps.len()), "change"), steps.len() - new.len()) {
             (all, 0) => format!("Make {all}?"),
             (all, before) => {
                 format!("Other clients changed these meanwhile. Make {all}, {before} of them as shown before?")
             }
         };
-        if !apply.yes && !prompt::is_confirmed(&question, "use --yes to confirm the changes", context.output)? {
-            bail!(progress.in_words());
+        if !apply.yes && !prompt::is_confirmed(&prompt, "use --yes to confirm the changes", context.output)? {
+            bail!(progress.describe());
         }
-        progress.shown.extend(new.iter().map(Step::shown));
+        progress.shown.extend(new.iter().map(Step::id));
     }
-    let _busy = context.output.busy(format!("making {}", counted(to_u64(steps.len()), "change")));
-    cluster::write(steps, &mut progress.made, context).await
+    let _busy = context.output.spinner(format!("making {}", counted(to_u64(steps.len()), "change")));
+    cluster::apply_steps(steps, &mut progress.applied, context).await
 }

@@ -3,11 +3,11 @@
 use crate::{
     apply::{
         cluster,
-        directory::{LeftOut, Value},
+        directory::{LeftOutFile, Value},
         plan::Step,
     },
     context::Context,
-    difference::{difference, visible},
+    difference::{difference, escape_line},
     keys::display::{time, writer},
 };
 use konsul_api::{
@@ -17,7 +17,7 @@ use konsul_api::{
 use serde_json::json;
 
 /// A value of one line up to this length stands beside its key.
-const SHORT_BYTES_MAX: usize = 60;
+const INLINE_BYTES_MAX: usize = 60;
 
 /// How steps are described.
 #[derive(Debug, Clone, Copy)]
@@ -32,7 +32,7 @@ pub(super) async fn steps(steps: &[Step], style: Style, context: &Context) -> an
     if steps.is_empty() {
         return Ok(());
     }
-    let changes = cluster::changes(steps, context).await?;
+    let changes = cluster::last_changes(steps, context).await?;
     let last = |step: &Step| step.key().and_then(|key| changes.get(key));
     if !context.output.is_json() {
         let lines: Vec<String> = steps.iter().map(|step| line(step, last(step), style)).collect();
@@ -41,19 +41,19 @@ pub(super) async fn steps(steps: &[Step], style: Style, context: &Context) -> an
     for step in steps {
         let (kind, name) = step.subject();
         let by = last(step).map(|change| writer(&change.writer));
-        context
-            .output
-            .json_line(&json!({ "kind": kind, "name": String::from_utf8_lossy(name), "change": word(step), "by": by,
-                     "locked": step.lock().is_some(), "text": line(step, last(step), style) }))?;
+        context.output.json_line(
+            &json!({ "kind": kind, "name": String::from_utf8_lossy(name), "change": action_name(step), "by": by,
+                     "locked": step.conflicting_lock().is_some(), "text": line(step, last(step), style) }),
+        )?;
     }
     Ok(())
 }
 
 /// Prints the files that cannot be compared.
-pub(super) fn left_out(files: &[LeftOut], context: &Context) -> anyhow::Result<()> {
-    for LeftOut { path, why } in files {
+pub(super) fn print_skipped(files: &[LeftOutFile], context: &Context) -> anyhow::Result<()> {
+    for LeftOutFile { path, why } in files {
         let name = path.to_string_lossy();
-        let text = format!("! {}  (left out: {why})", visible(name.as_bytes()));
+        let text = format!("! {}  (left out: {why})", escape_line(name.as_bytes()));
         if context.output.is_json() {
             let line =
                 json!({ "kind": "file", "name": name, "change": "none", "by": null, "locked": false, "text": text });
@@ -65,10 +65,10 @@ pub(super) fn left_out(files: &[LeftOut], context: &Context) -> anyhow::Result<(
     Ok(())
 }
 
-fn word(step: &Step) -> &'static str {
+fn action_name(step: &Step) -> &'static str {
     match step {
-        Step::Rights { before: None, .. } | Step::Put { before: None, .. } => "create",
-        Step::Rights { .. } | Step::Put { .. } => "change",
+        Step::Acl { before: None, .. } | Step::Put { before: None, .. } => "create",
+        Step::Acl { .. } | Step::Put { .. } => "change",
         Step::Delete { .. } => "delete",
     }
 }
@@ -76,27 +76,27 @@ fn word(step: &Step) -> &'static str {
 /// Describes a step: `~ app/color  blue → red  (last change: anna, 2026-12-22T14:02:00.000Z)`.
 fn line(step: &Step, last: Option<&KeyChange>, style: Style) -> String {
     let (kind, name) = step.subject();
-    let name = visible(name);
+    let name = escape_line(name);
     let mark = if step.index() == 0 { '+' } else { '~' };
     let by = last.map_or_else(String::new, |change| {
         let what = if change.kind == ChangeKind::Deleted { "deleted by" } else { "last change:" };
         format!("  ({what} {}, {})", writer(&change.writer), time(change.time))
     });
     match step {
-        Step::Rights { before, wanted, .. } => {
+        Step::Acl { before, wanted, .. } => {
             let before = before.as_ref().map(|before| before.text.as_bytes());
             format!("{mark} {kind} {name}{}", indented(&difference(before, wanted.text.as_bytes())))
         }
         Step::Put { before, value, .. } => {
-            let stays = match step.lock().map(|lock| &lock.session) {
+            let stays = match step.conflicting_lock().map(|lock| &lock.session) {
                 Some(Some(session)) => format!("  (stays: locked by the session {session})"),
                 Some(None) => "  (stays: part of a lock or a semaphore)".to_owned(),
                 None => String::new(),
             };
-            format!("{mark} {name}{}", put(before.as_ref(), value, &format!("{stays}{by}"), style))
+            format!("{mark} {name}{}", describe_put(before.as_ref(), value, &format!("{stays}{by}"), style))
         }
-        Step::Delete { is_of_most, .. } => {
-            let note = match (style.is_applied, is_of_most) {
+        Step::Delete { is_mass_deletion, .. } => {
+            let note = match (style.is_applied, is_mass_deletion) {
                 (true, _) => "",
                 (false, false) => "  (only with --prune)",
                 (false, true) => "  (only with --prune=all)",
@@ -107,11 +107,11 @@ fn line(step: &Step, last: Option<&KeyChange>, style: Style) -> String {
 }
 
 /// Describes the change of a value. `notes` end the first line.
-fn put(before: Option<&KvEntry>, value: &Value, notes: &str, style: Style) -> String {
+fn describe_put(before: Option<&KvEntry>, value: &Value, notes: &str, style: Style) -> String {
     let flags = before.map_or(0, |before| before.flags);
     let flags = if flags == value.flags { String::new() } else { format!("  flags {flags} → {}", value.flags) };
     let now = before.map(|before| before.value.as_slice());
-    match (now, now.map(short), short(&value.bytes)) {
+    match (now, now.map(inline_value), inline_value(&value.bytes)) {
         (Some(now), ..) if now == value.bytes => format!("{flags}{notes}"),
         _ if style.hides_values => format!("  (value hidden){flags}{notes}"),
         (_, Some(Some(now)), Some(wanted)) => format!("  {now} → {wanted}{flags}{notes}"),
@@ -121,9 +121,9 @@ fn put(before: Option<&KvEntry>, value: &Value, notes: &str, style: Style) -> St
 }
 
 /// Returns a value that fits beside its key. It is quoted if its ends would be invisible.
-fn short(value: &[u8]) -> Option<String> {
-    let text = std::str::from_utf8(value).ok().filter(|text| text.len() <= SHORT_BYTES_MAX && !text.contains('\n'))?;
-    let shown = visible(value);
+fn inline_value(value: &[u8]) -> Option<String> {
+    let text = std::str::from_utf8(value).ok().filter(|text| text.len() <= INLINE_BYTES_MAX && !text.contains('\n'))?;
+    let shown = escape_line(value);
     Some(if text.is_empty() || text.trim() != text { format!("\"{shown}\"") } else { shown })
 }
 
@@ -133,7 +133,7 @@ fn indented(lines: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::short;
+    use super::inline_value;
 
     #[test]
     fn a_short_value_is_escaped_once_and_its_ends_are_visible() {
@@ -144,7 +144,7 @@ mod tests {
             ("a ", "\"a \""),
             ("", "\"\""),
         ] {
-            assert_eq!(short(value.as_bytes()).as_deref(), Some(shown));
+            assert_eq!(inline_value(value.as_bytes()).as_deref(), Some(shown));
         }
     }
 }

@@ -4,14 +4,14 @@ use crate::{
     context::Context,
     exit::Exit,
     load_generator::{acked, check::missing, data::Mode},
-    output::{self, Word},
+    output::{self, ApiName},
 };
 use anyhow::bail;
 use serde::Serialize;
 use std::{path::PathBuf, time::Instant};
 
 /// The number of missing keys that the result lists by name.
-const NAMED_MAX: usize = 10;
+const LISTED_KEYS_MAX: usize = 10;
 
 /// `konsulctl bench check`.
 #[derive(Debug, clap::Args)]
@@ -31,7 +31,7 @@ pub(crate) struct Check {
 
 /// The result, as `--json` prints it.
 #[derive(Debug, Serialize)]
-struct Checked {
+struct CheckReport {
     op: &'static str,
     mode: Mode,
     keys: usize,
@@ -40,11 +40,11 @@ struct Checked {
     missing: usize,
     /// The first missing keys.
     missing_keys: Vec<String>,
-    servers: Vec<OfServer>,
+    servers: Vec<ServerResult>,
 }
 
 #[derive(Debug, Serialize)]
-struct OfServer {
+struct ServerResult {
     server: String,
     missing: usize,
 }
@@ -55,7 +55,7 @@ pub(super) async fn run(args: &Check, context: &Context) -> anyhow::Result<Exit>
         bail!("{} contains no keys: nothing was acknowledged, so nothing can be checked", args.acked.display());
     }
     let begin = Instant::now();
-    let mut checked = Checked {
+    let mut checked = CheckReport {
         op: "check",
         mode: args.mode,
         keys: keys.len(),
@@ -67,21 +67,26 @@ pub(super) async fn run(args: &Check, context: &Context) -> anyhow::Result<Exit>
     for server in context.client.servers() {
         let missing = missing(server, &keys, args.mode, args.clients, context.client.timeout()).await?;
         checked.missing += missing.len();
-        checked.servers.push(OfServer { server: server.to_string(), missing: missing.len() });
-        let room = NAMED_MAX - checked.missing_keys.len();
+        checked.servers.push(ServerResult { server: server.to_string(), missing: missing.len() });
+        let room = LISTED_KEYS_MAX - checked.missing_keys.len();
         checked.missing_keys.extend(missing.into_iter().take(room).map(|at| keys[at].clone()));
     }
     checked.seconds = (begin.elapsed().as_secs_f64() * 1000.0).round() / 1000.0;
-    context.output.result(&checked, || checked.in_words())?;
+    context.output.result(&checked, || checked.describe())?;
     Ok(if checked.missing == 0 { Exit::Done } else { Exit::Failed })
 }
 
-impl Checked {
-    fn in_words(&self) -> String {
+impl CheckReport {
+    fn describe(&self) -> String {
         let pairs = [
             (
                 "Run",
-                format!("check, {} reads of {} keys from each server, {} s", Word(self.mode), self.keys, self.seconds),
+                format!(
+                    "check, {} reads of {} keys from each server, {} s",
+                    ApiName(self.mode),
+                    self.keys,
+                    self.seconds
+                ),
             ),
             ("Missing", if self.missing == 0 { "none".to_owned() } else { self.missing.to_string() }),
         ];

@@ -8,8 +8,8 @@ use crate::{
     duration,
     exit::Exit,
     load_generator::{
-        Bulk, Common, Load, Loop, Watch, acked::Acked, closed_loop, data::Mode, discover, load::Via, plain_key,
-        put_once, report::Report, run_load, run_watch, work::Op,
+        BulkOptions, CommonOptions, LoadOptions, LoopOptions, WatchOptions, acked::AckLog, closed_loop, data::Mode,
+        load::BulkMethod, plain_key, put_once, report::Report, run_discovery, run_load, run_watch, work::Op,
     },
 };
 use std::{path::PathBuf, time::Duration};
@@ -105,8 +105,8 @@ pub(crate) struct CommonArgs {
 }
 
 impl CommonArgs {
-    fn options(&self) -> Common {
-        Common {
+    fn options(&self) -> CommonOptions {
+        CommonOptions {
             value_size: self.value_size,
             prefix: self.prefix.clone(),
             spread: self.spread,
@@ -142,8 +142,8 @@ pub(crate) struct LoadArgs {
 }
 
 impl LoadArgs {
-    fn options(&self) -> Load {
-        Load {
+    fn options(&self) -> LoadOptions {
+        LoadOptions {
             common: self.common.options(),
             clients: self.clients,
             duration: self.duration,
@@ -173,8 +173,8 @@ pub(crate) struct LoopArgs {
 }
 
 impl LoopArgs {
-    fn options(&self) -> Loop {
-        Loop { clients: self.clients, duration: self.duration, warmup: self.warmup, spread: self.spread }
+    fn options(&self) -> LoopOptions {
+        LoopOptions { clients: self.clients, duration: self.duration, warmup: self.warmup, spread: self.spread }
     }
 }
 
@@ -198,8 +198,8 @@ pub(crate) struct WatchArgs {
 }
 
 impl WatchArgs {
-    fn options(&self) -> Watch {
-        Watch {
+    fn options(&self) -> WatchOptions {
+        WatchOptions {
             common: self.common.options(),
             watchers: self.watchers,
             rounds: self.rounds,
@@ -221,13 +221,13 @@ pub(crate) struct BulkArgs {
     #[arg(long, default_value_t = 16, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     clients: u32,
     /// How to write them
-    #[arg(long, value_enum, default_value_t = Via::Txn)]
-    via: Via,
+    #[arg(long, value_enum, default_value_t = BulkMethod::Txn)]
+    via: BulkMethod,
 }
 
 impl BulkArgs {
-    fn options(&self) -> Bulk {
-        Bulk { common: self.common.options(), keys: self.keys, clients: self.clients, via: self.via }
+    fn options(&self) -> BulkOptions {
+        BulkOptions { common: self.common.options(), keys: self.keys, clients: self.clients, via: self.via }
     }
 }
 
@@ -236,7 +236,7 @@ pub(crate) async fn run(bench: Bench, context: &Context) -> anyhow::Result<Exit>
     context.client.refuse_consul().await?;
     let report = match bench {
         Bench::Put { load, acked: None } => closed_loop("put", Op::Put, &load.options(), None, context).await,
-        Bench::Put { load, acked: Some(path) } => put_once(&load.options(), Acked::create(&path)?, context).await,
+        Bench::Put { load, acked: Some(path) } => put_once(&load.options(), AckLog::create(&path)?, context).await,
         Bench::Get(reads) => {
             closed_loop("get", Op::Get(reads.mode), &reads.load.options(), Some(reads.mode), context).await
         }
@@ -246,12 +246,12 @@ pub(crate) async fn run(bench: Bench, context: &Context) -> anyhow::Result<Exit>
         }
         Bench::Cas(load) => closed_loop("cas", Op::Cas, &load.options(), None, context).await,
         Bench::Health(Instances { pace, instances, mode }) => {
-            discover("health", Op::Health(mode), pace.options(), instances, context).await
+            run_discovery("health", Op::Health(mode), pace.options(), instances, context).await
         }
         Bench::Status(Instances { pace, instances, .. }) => {
-            discover("status", Op::Status, pace.options(), instances, context).await
+            run_discovery("status", Op::Status, pace.options(), instances, context).await
         }
-        Bench::Sessions(pace) => discover("sessions", Op::Session, pace.options(), 0, context).await,
+        Bench::Sessions(pace) => run_discovery("sessions", Op::Session, pace.options(), 0, context).await,
         Bench::Watch(watch) => run_watch(&watch.options(), context).await,
         Bench::Load(bulk) => return load_keys(&bulk.options(), context).await,
         Bench::Check(check) => return check::run(&check, context).await,
@@ -261,20 +261,20 @@ pub(crate) async fn run(bench: Bench, context: &Context) -> anyhow::Result<Exit>
 
 /// Prints the report. A run without a successful operation has failed.
 async fn finish(report: &Report, context: &Context) -> anyhow::Result<Exit> {
-    context.output.result(report, || report.in_words())?;
-    Ok(match (report.ops, context.client.heard_of_no_leader()) {
-        (0, true) => leaderless::end(context).await,
+    context.output.result(report, || report.describe())?;
+    Ok(match (report.ops, context.client.saw_no_leader()) {
+        (0, true) => leaderless::report_failure(context).await,
         (0, false) => Exit::Failed,
         (_, _) => Exit::Done,
     })
 }
 
-async fn load_keys(bulk: &Bulk, context: &Context) -> anyhow::Result<Exit> {
+async fn load_keys(bulk: &BulkOptions, context: &Context) -> anyhow::Result<Exit> {
     let seconds = run_load(bulk, context).await?.as_secs_f64();
-    let told = serde_json::json!({
+    let reported = serde_json::json!({
         "op": "load", "keys": bulk.keys, "value_size": bulk.common.value_size, "seconds": seconds,
     });
-    context.output.result(&told, || format!("{} keys written in {seconds:.3} s", bulk.keys))?;
+    context.output.result(&reported, || format!("{} keys written in {seconds:.3} s", bulk.keys))?;
     let prefix = &bulk.common.prefix;
     context.output.note(&format!("They stay until `konsulctl kv delete {prefix} --recurse`."));
     Ok(Exit::Done)

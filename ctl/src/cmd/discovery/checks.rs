@@ -1,11 +1,11 @@
 //! `konsulctl checks`: health checks, of everything or in one state.
 
-use super::{Watched, decoded, printed, status_cell};
+use super::{WatchFlag, decoded, output_summary, status_cell};
 use crate::{
     context::Context,
     exit::Exit,
     feed::Body,
-    output::{self, Word},
+    output::{self, ApiName},
     path::Path,
 };
 use clap::ValueEnum;
@@ -21,7 +21,7 @@ pub(crate) struct Checks {
     #[arg(long, value_name = "STATE", default_value = "any")]
     state: State,
     #[command(flatten)]
-    watched: Watched,
+    watched: WatchFlag,
 }
 
 /// The status of a check.
@@ -37,7 +37,7 @@ pub(crate) enum State {
 impl State {
     /// Returns the query for the checks in this state.
     pub(crate) fn path(self) -> Path {
-        Path::new(&format!("/v1/health/state/{}", Word(self)))
+        Path::new(&format!("/v1/health/state/{}", ApiName(self)))
     }
 }
 
@@ -51,7 +51,7 @@ pub(crate) async fn run(args: &Checks, context: &Context) -> anyhow::Result<Exit
 
 pub(super) fn table(checks: &[Check]) -> String {
     let row = |check: &Check| {
-        output::row(&[&check.node, &check.name, &status_cell(&check.status), &check.service_id, &printed(check)])
+        output::row(&[&check.node, &check.name, &status_cell(&check.status), &check.service_id, &output_summary(check)])
     };
-    output::table_cut(&["NODE", "CHECK", "STATUS", "SERVICE", "OUTPUT"], &["SERVICE"], checks.iter().map(row))
+    output::fitted_table(&["NODE", "CHECK", "STATUS", "SERVICE", "OUTPUT"], &["SERVICE"], checks.iter().map(row))
 }

@@ -1,6 +1,6 @@
 //! `konsulctl events`: events that clients send to each other.
 
-use super::{Watched, decoded};
+use super::{WatchFlag, decoded};
 use crate::{client::ApiRequest, context::Context, exit::Exit, feed::Body, output, path::Path};
 use konsul_api::{event::Event, text};
 
@@ -17,7 +17,7 @@ pub(crate) struct Events {
     #[arg(value_name = "NAME")]
     name: Option<String>,
     #[command(flatten)]
-    watched: Watched,
+    watched: WatchFlag,
 }
 
 #[derive(Debug, clap::Subcommand)]

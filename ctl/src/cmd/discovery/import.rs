@@ -4,7 +4,7 @@ use crate::{
     context::Context,
     exit::Exit,
     import::{
-        discovery::{Imported, Importer},
+        discovery::{ImportSummary, Importer},
         transfer,
     },
     interrupt,
@@ -42,13 +42,17 @@ pub(crate) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit
     let from = transfer::source(&args.from, args.token_file.as_deref(), context)?;
     let mut importer = Importer::new(from, args.from.to_string(), context);
     let imported = Box::pin(importer.sync()).await?;
-    let shown = context.output.result(&imported, || in_words(&imported))?;
+    let shown = context.output.result(&imported, || describe(&imported))?;
     // An interrupted change is repeated by the next import.
-    if args.watch { interrupt::ends(Box::pin(importer.follow(imported.report.left))).await } else { Ok(shown) }
+    if args.watch {
+        interrupt::succeed_on_ctrl_c(Box::pin(importer.follow(imported.report.left))).await
+    } else {
+        Ok(shown)
+    }
 }
 
-fn in_words(imported: &Imported) -> String {
-    let Imported { hosts, services, queries, renamed, kept: _, removed, unchecked, report } = imported;
+fn describe(imported: &ImportSummary) -> String {
+    let ImportSummary { hosts, services, queries, renamed, kept: _, removed, unchecked, report } = imported;
     let mut text = format!("imported: {services} services on {hosts} hosts, {queries} prepared queries");
     if !renamed.is_empty() {
         let renamed: Vec<String> = renamed.iter().map(|(there, here)| format!("{there} as {here}")).collect();
@@ -63,5 +67,5 @@ fn in_words(imported: &Imported) -> String {
             unchecked.join(", ")
         ));
     }
-    text + &report.in_words()
+    text + &report.describe()
 }

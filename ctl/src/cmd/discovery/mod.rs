@@ -23,17 +23,17 @@ use serde::de::IgnoredAny;
 use std::io::{self, IsTerminal as _};
 
 /// Clears the screen and moves the cursor to the upper left corner.
-const CLEAR: &[u8] = b"\x1b[H\x1b[2J";
+const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[2J";
 
 /// `--watch`, of every table.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct Watched {
+pub(crate) struct WatchFlag {
     /// Print it again after each change, until Ctrl-C
     #[arg(long)]
     watch: bool,
 }
 
-impl Watched {
+impl WatchFlag {
     /// Prints what `show` makes of the responses: once, or again after each change.
     async fn show(
         self,
@@ -49,20 +49,20 @@ impl Watched {
         let follow = async {
             loop {
                 feed.changed().await?;
-                let bodies = feed.read_patiently().await?;
+                let bodies = feed.read_with_retry().await?;
                 if io::stdout().is_terminal() && !context.output.is_json() {
-                    context.output.raw(CLEAR)?;
+                    context.output.raw(CLEAR_SCREEN)?;
                 }
                 show(&bodies)?;
             }
         };
-        interrupt::ends(Box::pin(follow)).await
+        interrupt::succeed_on_ctrl_c(Box::pin(follow)).await
     }
 }
 
 /// Returns the name to show in detail, or `None` for all. `list` means all, as in `konsulctl services list`, unless something has that
 /// name.
-async fn asked<'a>(
+async fn selected_name<'a>(
     name: Option<&'a String>,
     path: impl FnOnce(&String) -> Path,
     context: &Context,
@@ -74,12 +74,12 @@ async fn asked<'a>(
 
 /// Returns a cell with `passing`, `warning` or `critical`.
 fn status_cell(status: &str) -> Cell {
-    if status == "passing" { Cell::new(status) } else { output::alarming(status) }
+    if status == "passing" { Cell::new(status) } else { output::problem_cell(status) }
 }
 
 /// Returns a cell with the number of failing instances.
-fn trouble_cell(count: u64) -> Cell {
-    if count == 0 { Cell::new(count) } else { output::alarming(count.to_string()) }
+fn failing_cell(count: u64) -> Cell {
+    if count == 0 { Cell::new(count) } else { output::problem_cell(count.to_string()) }
 }
 
 /// Returns the worst of several checks, or `None` if all are passing or there are none.
@@ -89,12 +89,12 @@ fn worst(checks: &[Check]) -> Option<&Check> {
 }
 
 /// Returns the first line of a check's output, shortened to fit into a table.
-fn printed(check: &Check) -> String {
+fn output_summary(check: &Check) -> String {
     output::shortened(check.output.lines().find(|line| !line.trim().is_empty()).unwrap_or_default())
 }
 
 /// Returns address and port, as far as they are set.
-fn place(address: &str, port: u16) -> String {
+fn format_address(address: &str, port: u16) -> String {
     match port {
         0 => address.to_owned(),
         port if address.contains(':') => format!("[{address}]:{port}"),
@@ -109,15 +109,15 @@ mod tests {
     #[test]
     fn a_check_is_shown_by_its_first_line_with_text() {
         let check = |output: &str| Check { output: output.to_owned(), ..Check::default() };
-        assert_eq!(printed(&check("\n  \nHTTP 500\nmore")), "HTTP 500");
-        assert_eq!(printed(&check(&"x".repeat(61))), format!("{}…", "x".repeat(60)));
-        assert_eq!(printed(&check("a\u{1b}[31m")), "a\\u{1b}[31m");
+        assert_eq!(output_summary(&check("\n  \nHTTP 500\nmore")), "HTTP 500");
+        assert_eq!(output_summary(&check(&"x".repeat(61))), format!("{}…", "x".repeat(60)));
+        assert_eq!(output_summary(&check("a\u{1b}[31m")), "a\\u{1b}[31m");
     }
 
     #[test]
     fn the_port_of_an_ipv6_address_is_recognized() {
         for (address, port, shown) in [("10.0.0.1", 80, "10.0.0.1:80"), ("::1", 80, "[::1]:80"), ("web", 0, "web")] {
-            assert_eq!(place(address, port), shown);
+            assert_eq!(format_address(address, port), shown);
         }
     }
 }

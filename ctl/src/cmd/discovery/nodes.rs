@@ -1,12 +1,12 @@
 //! `konsulctl nodes`: all hosts of the catalog, or one with its services and checks.
 
-use super::{Watched, checks, decoded, place, status_cell, worst};
+use super::{WatchFlag, checks, decoded, format_address, status_cell, worst};
 use crate::{
     client::ApiRequest,
     context::Context,
     exit::Exit,
     feed::Body,
-    output::{self, Cell, Word},
+    output::{self, ApiName, Cell},
     path::Path,
 };
 use anyhow::anyhow;
@@ -33,7 +33,7 @@ pub(crate) struct Nodes {
     #[arg(long, conflicts_with = "name")]
     silent: bool,
     #[command(flatten)]
-    watched: Watched,
+    watched: WatchFlag,
 }
 
 /// A change of the list of hosts.
@@ -61,7 +61,7 @@ pub(crate) async fn run(args: &Nodes, context: &Context) -> anyhow::Result<Exit>
         return remove(names, context).await;
     }
     let named = |name: &String| Path::below("/v1/health/node/", name);
-    let Some(name) = super::asked(args.name.as_ref(), named, context).await? else {
+    let Some(name) = super::selected_name(args.name.as_ref(), named, context).await? else {
         let all = vec![Path::new("/v1/cluster/nodes")];
         return args.watched.show(all, context, |bodies| show_all(bodies, args.silent, context)).await;
     };
@@ -76,7 +76,7 @@ async fn remove(names: &[String], context: &Context) -> anyhow::Result<Exit> {
             return Err(unknown(name));
         }
         let request = ApiRequest::put("/v1/catalog/deregister").json(&json!({ "Node": name }))?;
-        context.client.ask(&request).await?;
+        context.client.send_ok(&request).await?;
     }
     context.output.result(&names, || format!("removed: {}", names.join(", ")))
 }
@@ -104,7 +104,7 @@ fn table(nodes: &[NodeOverview]) -> String {
     let known = |text: &Option<String>| Cell::new(text.as_deref().unwrap_or("-"));
     let row = |node: &NodeOverview| {
         let (kind, status) =
-            (node.kind.map_or_else(|| "-".to_owned(), |kind| Word(kind).to_string()), status_cell(&node.status));
+            (node.kind.map_or_else(|| "-".to_owned(), |kind| ApiName(kind).to_string()), status_cell(&node.status));
         let mut cells = output::row(&[&node.name, &node.address, &kind, &status, &node.services]);
         cells.extend(has_versions.then(|| known(&node.version)));
         cells.extend(has_times.then(|| known(&node.heard)));
@@ -113,7 +113,7 @@ fn table(nodes: &[NodeOverview]) -> String {
     let mut header = vec!["NODE", "ADDRESS", "KIND", "STATUS", "SERVICES"];
     header.extend(has_versions.then_some("VERSION"));
     header.extend(has_times.then_some("HEARD"));
-    output::table_cut(&header, &["SERVICES", "VERSION"], nodes.iter().map(row))
+    output::fitted_table(&header, &["SERVICES", "VERSION"], nodes.iter().map(row))
 }
 
 fn show_one(name: &str, bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
@@ -143,11 +143,11 @@ fn text(host: &Host) -> String {
             let checks: Vec<Check> = host.checks.iter().filter(own).cloned().collect();
             let address = if service.address.is_empty() { &host.node.address } else { &service.address };
             let status = status_cell(worst(&checks).map_or("passing", |check| &check.status));
-            let address = place(address, service.port);
+            let address = format_address(address, service.port);
             output::row(&[&service.service, &service.id, &address, &status, &service.tags.join(", ")])
         };
         let header = ["SERVICE", "ID", "ADDRESS", "STATUS", "TAGS"];
-        parts.push(output::table_cut(&header, &["TAGS"], host.services.iter().map(row)));
+        parts.push(output::fitted_table(&header, &["TAGS"], host.services.iter().map(row)));
     }
     if !host.checks.is_empty() {
         parts.push(checks::table(&host.checks));

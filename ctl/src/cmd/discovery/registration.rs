@@ -2,7 +2,7 @@
 
 use super::import::{self, Import};
 use crate::{
-    client::{Answer, ApiRequest},
+    client::{ApiRequest, ApiResponse},
     context::Context,
     exit::{Exit, usage},
     file,
@@ -146,13 +146,13 @@ async fn run_register(args: &Register, context: &Context) -> anyhow::Result<Exit
         }
         (None, None) => return Err(usage("specify a file, or a service with --name")),
     };
-    let answer = context.client.ask(&request).await?;
-    print(&answer, "registered", &what, context)
+    let response = context.client.send_ok(&request).await?;
+    print(&response, "registered", &what, context)
 }
 
 /// Prints that a service is `registered` or `deregistered`, or that this change waits, because its host reaches no server.
-fn print(answer: &Answer<'_>, state: &str, what: &str, context: &Context) -> anyhow::Result<Exit> {
-    if is_pending(answer) {
+fn print(response: &ApiResponse<'_>, state: &str, what: &str, context: &Context) -> anyhow::Result<Exit> {
+    if is_pending(response) {
         let text = || format!("not {state} yet: {what}; the change waits until a server answers");
         context.output.result(&json!({ "pending": true }), text)
     } else {
@@ -160,8 +160,8 @@ fn print(answer: &Answer<'_>, state: &str, what: &str, context: &Context) -> any
     }
 }
 
-fn is_pending(answer: &Answer<'_>) -> bool {
-    answer.header(headers::PENDING).is_some()
+fn is_pending(response: &ApiResponse<'_>) -> bool {
+    response.header(headers::PENDING).is_some()
 }
 
 async fn run_deregister(id: &str, context: &Context) -> anyhow::Result<Exit> {
@@ -169,12 +169,12 @@ async fn run_deregister(id: &str, context: &Context) -> anyhow::Result<Exit> {
     let known = context.client.get::<AgentService>(Path::below("/v1/agent/service/", id)).await;
     // If another host has the service, this error names that host.
     let request = ApiRequest::put(Path::below("/v1/agent/service/deregister/", id));
-    let answer = context.client.ask(&request).await?;
+    let response = context.client.send_ok(&request).await?;
     // The host does not list a service whose registration waits.
-    if !is_pending(&answer) {
+    if !is_pending(&response) {
         known?;
     }
-    print(&answer, "deregistered", id, context)
+    print(&response, "deregistered", id, context)
 }
 
 pub(crate) async fn run_maintenance(maintenance: &Maintenance, context: &Context) -> anyhow::Result<Exit> {
@@ -187,7 +187,7 @@ pub(crate) async fn run_maintenance(maintenance: &Maintenance, context: &Context
         None => Path::new("/v1/agent/maintenance"),
     };
     let path = path.with("enable", enable).with("reason", reason);
-    context.client.ask(&ApiRequest::put(path)).await?;
+    context.client.send_ok(&ApiRequest::put(path)).await?;
     let what = service.unwrap_or("this host");
     let state = if enable == "true" { "in maintenance" } else { "in service" };
     context.output.result(&true, || format!("{state}: {what}"))
@@ -199,13 +199,13 @@ mod tests {
     use clap::Parser;
 
     #[derive(Debug, Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
         register: Register,
     }
 
     fn parse(flags: &[&str]) -> Result<Register, clap::Error> {
-        Line::try_parse_from(["register"].iter().chain(flags)).map(|line| line.register)
+        CommandLine::try_parse_from(["register"].iter().chain(flags)).map(|line| line.register)
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `konsulctl services`: all services, or the instances of one.
 
 use super::registration::{self, Registration};
-use super::{Watched, decoded, place, printed, status_cell, trouble_cell, worst};
+use super::{WatchFlag, decoded, failing_cell, format_address, output_summary, status_cell, worst};
 use crate::{
     context::Context,
     exit::Exit,
@@ -35,7 +35,7 @@ pub(crate) struct Services {
     #[arg(long, value_name = "TAG", requires = "name")]
     tag: Option<String>,
     #[command(flatten)]
-    watched: Watched,
+    watched: WatchFlag,
 }
 
 pub(crate) async fn run(args: &Services, context: &Context) -> anyhow::Result<Exit> {
@@ -43,7 +43,7 @@ pub(crate) async fn run(args: &Services, context: &Context) -> anyhow::Result<Ex
         return registration::run(registration, context).await;
     }
     let named = |name: &String| instances(name, false, None);
-    let Some(name) = super::asked(args.name.as_ref(), named, context).await? else {
+    let Some(name) = super::selected_name(args.name.as_ref(), named, context).await? else {
         let all = vec![Path::new("/v1/cluster/services")];
         return args.watched.show(all, context, |bodies| show_all(bodies, context)).await;
     };
@@ -59,11 +59,11 @@ pub(crate) fn instances(name: &str, passing: bool, tag: Option<&str>) -> Path {
 fn show_all(bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
     let services: Vec<ServiceOverview> = decoded(&bodies[0])?;
     let row = |service: &ServiceOverview| {
-        let [warning, critical] = [service.warning, service.critical].map(trouble_cell);
+        let [warning, critical] = [service.warning, service.critical].map(failing_cell);
         output::row(&[&service.name, &service.passing, &warning, &critical, &service.tags.join(", ")])
     };
     let header = ["SERVICE", "PASSING", "WARNING", "CRITICAL", "TAGS"];
-    let table = || output::table_cut(&header, &["TAGS"], services.iter().map(row));
+    let table = || output::fitted_table(&header, &["TAGS"], services.iter().map(row));
     context.output.list(&services, "no services", table)
 }
 
@@ -77,17 +77,17 @@ fn show_one(args: &Services, name: &str, bodies: &[Body], context: &Context) -> 
         }
     }
     let header = ["NODE", "ID", "ADDRESS", "STATUS", "TAGS", "PROBLEM"];
-    let table = || output::table_cut(&header, &["TAGS", "ID"], found.iter().map(row));
+    let table = || output::fitted_table(&header, &["TAGS", "ID"], found.iter().map(row));
     context.output.list(&found, &format!("no such instance of {name}"), table)
 }
 
 fn row(instance: &Instance) -> Vec<Cell> {
     let (node, service) = (&instance.node, &instance.service);
     let address = if service.address.is_empty() { &node.address } else { &service.address };
-    let address = place(address, service.port);
+    let address = format_address(address, service.port);
     let worst = worst(&instance.checks);
     let status = status_cell(worst.map_or("passing", |check| &check.status));
-    let problem = worst.map_or_else(String::new, |check| match printed(check) {
+    let problem = worst.map_or_else(String::new, |check| match output_summary(check) {
         output if output.is_empty() => check.name.clone(),
         output => format!("{}: {output}", check.name),
     });

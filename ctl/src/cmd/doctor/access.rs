@@ -11,14 +11,14 @@ use std::net::SocketAddr;
 const CHECK: &str = "access control";
 
 /// Returns `None` if the server does not report it. `is_agent`: a server of another host reports it.
-pub(super) async fn look(settings: &Settings, is_agent: bool, context: &Context) -> Option<Finding> {
+pub(super) async fn check(settings: &Settings, is_agent: bool, context: &Context) -> Option<Finding> {
     let now: ModeResponse = context.client.get("/v1/acl/mode").await.ok()?;
     if now.mode == Mode::Off {
         // Clients of an agent always need a token to administer the cluster.
         let administration = if is_agent { Administration::Hosts } else { now.administration };
-        return Some(off(settings, administration));
+        return Some(disabled_finding(settings, administration));
     }
-    let in_clear_text = settings.listens().into_iter().find(|(key, address)| {
+    let in_clear_text = settings.listen_addresses().into_iter().find(|(key, address)| {
         let is_for_others = !address.ip().is_loopback();
         *key == "http.listen" && is_for_others
     });
@@ -49,11 +49,14 @@ pub(super) async fn look(settings: &Settings, is_agent: bool, context: &Context)
 pub(super) async fn default_token(settings: &Settings, context: &Context) -> Option<Finding> {
     const CHECK: &str = "default token";
     let file = settings.default_token_file().filter(|_| !crate::migration::is_konsul_aside())?;
-    let (_, address) = settings.listens().into_iter().find(|(key, _)| *key == "http.listen")?;
+    let (_, address) = settings.listen_addresses().into_iter().find(|(key, _)| *key == "http.listen")?;
     let server = Server::Tcp { host: address.ip().to_string(), port: address.port(), tls: false };
     // An empty token counts as none, and replaces that of this user.
-    let client = context.client.with(vec![server], context.client.timeout()).by(Some(HeaderValue::from_static("")));
-    let Err(error) = client.ask(&ApiRequest::get("/v1/acl/token/self")).await else {
+    let client = context
+        .client
+        .with_servers(vec![server], context.client.timeout())
+        .with_token(Some(HeaderValue::from_static("")));
+    let Err(error) = client.send_ok(&ApiRequest::get("/v1/acl/token/self")).await else {
         return Some(ok(CHECK, "the cluster accepts it"));
     };
     match error.status() {
@@ -68,18 +71,19 @@ pub(super) async fn default_token(settings: &Settings, context: &Context) -> Opt
 }
 
 /// Describes the effect of disabled access control: which clients can do what.
-fn off(settings: &Settings, administration: Administration) -> Finding {
-    const ENABLE: &str = "sudo konsulctl acl enable --watch shows what clients need before sudo konsulctl acl enable";
+fn disabled_finding(settings: &Settings, administration: Administration) -> Finding {
+    const ENABLE_HINT: &str =
+        "sudo konsulctl acl enable --watch shows what clients need before sudo konsulctl acl enable";
     let everyone = administration == Administration::Everyone;
     let what = if everyone { "administers the cluster" } else { "reads and writes keys and services" };
     let is_for_others = |(key, address): &(&str, SocketAddr)| match *key {
         "http.listen" => !address.ip().is_loopback(),
-        "https.listen" => !address.ip().is_loopback() && !settings.checks_clients(),
+        "https.listen" => !address.ip().is_loopback() && !settings.requires_client_cert(),
         _ => false,
     };
-    if let Some((key, address)) = settings.listens().into_iter().find(is_for_others) {
+    if let Some((key, address)) = settings.listen_addresses().into_iter().find(is_for_others) {
         let found = format!("off: everyone who reaches {key} {address} {what}");
-        return warning(CHECK, found, ENABLE);
+        return warning(CHECK, found, ENABLE_HINT);
     }
     if everyone && settings.has_admin_socket() {
         let found = "off: every user of this host administers the cluster";
@@ -95,10 +99,10 @@ fn off(settings: &Settings, administration: Administration) -> Finding {
 /// Reports join tokens that are valid until they are revoked. Returns `None` if there is none, or this client may not list them.
 pub(super) async fn join_tokens(context: &Context) -> Option<Finding> {
     let tokens: Vec<JoinTokenInfo> = context.client.get("/v1/cluster/join-token").await.ok()?;
-    endless(&tokens)
+    check_token_expiry(&tokens)
 }
 
-fn endless(tokens: &[JoinTokenInfo]) -> Option<Finding> {
+fn check_token_expiry(tokens: &[JoinTokenInfo]) -> Option<Finding> {
     const CHECK: &str = "join tokens";
     let is_endless = |token: &&JoinTokenInfo| token.state == JoinTokenState::Valid && token.expires_at.is_none();
     let (used, unused): (Vec<_>, Vec<_>) =
@@ -132,7 +136,7 @@ mod tests {
             expires_at: expires_at.map(str::to_owned),
             revoked_at: None,
         };
-        let verdict = |token| endless(&[token]).map(|finding| finding.verdict);
+        let verdict = |token| check_token_expiry(&[token]).map(|finding| finding.verdict);
         assert_eq!(verdict(token(JoinTokenState::Valid, None, vec![])), Some(Verdict::Warning));
         assert_eq!(verdict(token(JoinTokenState::Valid, None, vec![host])), Some(Verdict::Ok));
         assert_eq!(verdict(token(JoinTokenState::Revoked, None, vec![])), None);
@@ -147,7 +151,7 @@ mod tests {
             ("[https]\nlisten = [\"0.0.0.0:8501\"]", Verdict::Warning),
             ("[https]\nlisten = [\"0.0.0.0:8501\"]\nclient_ca_file = \"ca.pem\"", Verdict::Ok),
         ] {
-            let found = off(&Settings::of(config), Administration::Hosts);
+            let found = disabled_finding(&Settings::parse(config), Administration::Hosts);
             assert_eq!(found.verdict, verdict, "{config}: {}", found.found);
         }
     }

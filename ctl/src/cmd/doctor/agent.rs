@@ -13,14 +13,14 @@ pub(super) enum Node {
     /// It uses a server of another host, as this finding describes.
     Agent(Finding),
     /// Nothing answers. Each further request would wait as long as this one.
-    Silent(anyhow::Error),
+    Unreachable(anyhow::Error),
 }
 
-pub(super) async fn look(context: &Context) -> Node {
+pub(super) async fn detect_node(context: &Context) -> Node {
     let health = match health(&context.client, "/health/ready").await {
         Ok(health) => health,
-        Err(error) if error.downcast_ref::<ClientError>().is_some_and(ClientError::is_silence) => {
-            return Node::Silent(error);
+        Err(error) if error.downcast_ref::<ClientError>().is_some_and(ClientError::is_unresponsive) => {
+            return Node::Unreachable(error);
         }
         Err(_) => return Node::Server,
     };

@@ -1,12 +1,12 @@
 //! Checks the backups of this host: the settings that systemd reads, and the period in which every point in time can be restored.
 
-use super::finding::{AS_ROOT, Finding, ok, problem, unknown, warning};
+use super::finding::{Finding, SUDO_REMEDY, ok, problem, unknown, warning};
 use crate::{
     backup::{
         archive::age::Recipients,
         destination::{
-            backup_index::Span,
-            location::{DEFAULT_PLACE, Location},
+            backup_index::RestorableSpan,
+            location::{DEFAULT_DIRECTORY, Location},
             log_retention::is_nearly_full,
             read_back::Inventory,
         },
@@ -26,27 +26,28 @@ use std::time::Duration;
 
 const CHECK: &str = "backups";
 /// If the log ends earlier than this although the cluster has written since, the service does not archive it.
-const LATE_MS: u64 = 10 * 60 * 1000;
+const LOG_LAG_MS_MAX: u64 = 10 * 60 * 1000;
 /// Requests to a bucket are repeated for minutes.
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The services get directories of their own in these paths, which end with them.
-const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
-const RESTART: &str = "run: sudo systemctl restart konsul-archive";
+const TEMP_DIRS: [&str; 2] = ["/tmp", "/var/tmp"];
+const RESTART_REMEDY: &str = "run: sudo systemctl restart konsul-archive";
 const RUNBOOK: &str = "see the runbook backup-restore.md";
 
 /// The advice if the service does not archive the log although the disk has space.
-const STOPPED: &str = "run: systemctl start konsul-archive; for the reason, see: journalctl --unit konsul-archive";
+const STOPPED_REMEDY: &str =
+    "run: systemctl start konsul-archive; for the reason, see: journalctl --unit konsul-archive";
 /// The advice if the disk has no space for more log.
-const FULL: &str =
+const DISK_FULL_REMEDY: &str =
     "the disk of the backups is nearly full: free space there, or set KONSUL_ARCHIVE_KEEP in /etc/konsul/backup.conf";
 
 fn destination(conf: &BackupConf) -> Location {
-    Location::configured(conf).unwrap_or_else(|| Location::Path(DEFAULT_PLACE.into()))
+    Location::configured(conf).unwrap_or_else(|| Location::Path(DEFAULT_DIRECTORY.into()))
 }
 
 /// Reports the period in which every point in time can be restored from the destination of this host. Returns `None` if there is no directory, or no
 /// cluster yet.
-pub(super) async fn moments(conf: &BackupConf, context: &Context) -> Option<Finding> {
+pub(super) async fn restorable_period(conf: &BackupConf, context: &Context) -> Option<Finding> {
     let destination = destination(conf);
     if destination.path().is_some_and(|dir| !dir.exists()) {
         return None;
@@ -69,14 +70,16 @@ pub(super) async fn moments(conf: &BackupConf, context: &Context) -> Option<Find
         ));
     }
     // Without the permission for the reports, the files still show the period.
-    let told: BackupStatus = context.client.get("/v1/cluster/backup?stale").await.unwrap_or_default();
-    if let Some(finding) = of_reports(conf, &told, &status.node.name) {
+    let reported: BackupStatus = context.client.get("/v1/cluster/backup?stale").await.unwrap_or_default();
+    if let Some(finding) = check_reports(conf, &reported, &status.node.name) {
         return Some(finding);
     }
     let list = Box::pin(Inventory::list(&destination, &status.cluster_id, context));
     let inventory = match tokio::time::timeout(LIST_TIMEOUT, list).await {
         Ok(Ok(inventory)) => inventory,
-        Ok(Err(error)) if destination.path().is_some() => return Some(unknown(CHECK, format!("{error:#}"), AS_ROOT)),
+        Ok(Err(error)) if destination.path().is_some() => {
+            return Some(unknown(CHECK, format!("{error:#}"), SUDO_REMEDY));
+        }
         Ok(Err(error)) => return Some(warning(CHECK, format!("{error:#}"), RUNBOOK)),
         Err(_) => return Some(warning(CHECK, format!("{destination} does not answer"), RUNBOOK)),
     };
@@ -86,18 +89,22 @@ pub(super) async fn moments(conf: &BackupConf, context: &Context) -> Option<Find
     };
     // All hosts see the same bucket.
     status.leader = status.leader.filter(|_| destination.path().is_some());
-    let remedy = if destination.path().is_some_and(is_nearly_full) { FULL } else { STOPPED };
-    Some(judged(span, &status, now_ms(), remedy))
+    let remedy = if destination.path().is_some_and(is_nearly_full) { DISK_FULL_REMEDY } else { STOPPED_REMEDY };
+    Some(check_period(span, &status, now_ms(), remedy))
 }
 
 /// Returns what the list of files would not show: a service with earlier settings, or a test that has failed.
-fn of_reports(conf: &BackupConf, told: &BackupStatus, node: &str) -> Option<Finding> {
-    let wanted = destination(conf).reported(&Recipients::configured(conf));
-    let running = told.settings_of(node).and_then(|own| own.log.as_ref());
+fn check_reports(conf: &BackupConf, reported: &BackupStatus, node: &str) -> Option<Finding> {
+    let wanted = destination(conf).to_report(&Recipients::configured(conf));
+    let running = reported.settings_of(node).and_then(|own| own.log.as_ref());
     if let Some(running) = running.filter(|running| conf.access == Access::Read && **running != wanted) {
-        return Some(problem(CHECK, format!("the log still goes to {running}, but {FILE} says {wanted}"), RESTART));
+        return Some(problem(
+            CHECK,
+            format!("the log still goes to {running}, but {FILE} says {wanted}"),
+            RESTART_REMEDY,
+        ));
     }
-    let failure = told.failure(BackupKind::Verified)?;
+    let failure = reported.failure(BackupKind::Verified)?;
     Some(warning(
         CHECK,
         format!("it is unknown what can be restored: the weekly test on {} has failed", failure.node),
@@ -106,10 +113,10 @@ fn of_reports(conf: &BackupConf, told: &BackupStatus, node: &str) -> Option<Find
 }
 
 /// Judges the period on the leader, or on a follower. `remedy` is the advice if the leader does not archive the log.
-fn judged(span: Option<Span>, status: &ClusterStatus, now_ms: u64, remedy: &str) -> Finding {
+fn check_period(span: Option<RestorableSpan>, status: &ClusterStatus, now_ms: u64, remedy: &str) -> Finding {
     let leader = status.leader.as_ref().filter(|leader| leader.id != status.node.id);
     match (span, leader) {
-        (Some(span), None) if span.last < status.node.applied_index && span.until_ms + LATE_MS < now_ms => {
+        (Some(span), None) if span.last < status.node.applied_index && span.until_ms + LOG_LAG_MS_MAX < now_ms => {
             let (from, until) = (rfc3339(span.from_ms), rfc3339(span.until_ms));
             warning(
                 CHECK,
@@ -140,11 +147,11 @@ pub(super) fn settings(conf: &BackupConf) -> Vec<Finding> {
     const REMEDY: &str = "correct the file, then run: systemctl restart konsul-archive konsul-notify";
     match conf.access {
         Access::Missing => Vec::new(),
-        Access::Denied => vec![unknown(CHECK, format!("this user may not read {FILE}"), AS_ROOT)],
+        Access::Denied => vec![unknown(CHECK, format!("this user may not read {FILE}"), SUDO_REMEDY)],
         Access::Read => {
             let wrong = mistakes(conf).into_iter().map(|mistake| problem(CHECK, format!("{FILE}: {mistake}"), REMEDY));
             let to = destination(conf);
-            let found = if to.path().is_some_and(|dir| TEMPORARY.iter().any(|temporary| dir.starts_with(temporary))) {
+            let found = if to.path().is_some_and(|dir| TEMP_DIRS.iter().any(|temporary| dir.starts_with(temporary))) {
                 problem(
                     CHECK,
                     format!("{FILE}: {to} is a temporary directory, in which the services keep nothing"),
@@ -163,7 +170,7 @@ pub(super) fn encryption(conf: &BackupConf) -> Option<Finding> {
     const CHECK: &str = "encryption of backups";
     let recipients = Recipients::configured(conf);
     (conf.access == Access::Read).then(|| {
-        if recipients.is_nobody() {
+        if recipients.is_empty() {
             let how = "--recipient in KONSUL_BACKUP_OPTIONS encrypts them";
             return ok(CHECK, format!("off: a backup reveals every key; {how}"));
         }
@@ -183,7 +190,7 @@ mod tests {
 
     #[test]
     fn backups_are_encrypted_if_the_last_options_name_a_recipient() {
-        let has_recipient = |file: &str| !Recipients::configured(&BackupConf::parse(file.as_bytes())).is_nobody();
+        let has_recipient = |file: &str| !Recipients::configured(&BackupConf::parse(file.as_bytes())).is_empty();
         assert!(has_recipient("KONSUL_BACKUP_OPTIONS=--keep 3\nKONSUL_BACKUP_OPTIONS = \"--recipient age1x\"\n"));
         assert!(!has_recipient("KONSUL_BACKUP_OPTIONS=--recipient age1x\nKONSUL_BACKUP_OPTIONS=--keep 3\n"));
         assert!(!has_recipient("#KONSUL_BACKUP_OPTIONS=--recipient age1x\n"));
@@ -199,7 +206,7 @@ mod tests {
     #[test]
     fn the_destination_is_that_of_the_last_setting() {
         let destination = |file: &str| destination(&BackupConf::parse(file.as_bytes())).to_string();
-        assert_eq!(destination("#KONSUL_BACKUP_TO=/x\n"), DEFAULT_PLACE);
+        assert_eq!(destination("#KONSUL_BACKUP_TO=/x\n"), DEFAULT_DIRECTORY);
         assert_eq!(destination("KONSUL_BACKUP_TO=/x\nKONSUL_BACKUP_TO=\"/mnt/b\"\n"), "/mnt/b");
         assert_eq!(destination("KONSUL_BACKUP_TO=s3://b/x\n"), "s3://b/x");
     }
@@ -211,11 +218,17 @@ mod tests {
         let status = serde_json::json!({"cluster_id": "c", "node": node, "leader": null, "has_quorum": true, "members": [],
             "failure_tolerance": 0, "healthy": true});
         let status: ClusterStatus = serde_json::from_value(status).expect("a status");
-        let judged =
-            |last, now_ms| judged(Some(Span { from_ms: 0, until_ms: 1, first: 0, last }), &status, now_ms, FULL);
-        assert_eq!(judged(8, LATE_MS).remedy, None);
-        assert_eq!(judged(9, LATE_MS + 2).remedy, None);
-        assert_eq!(judged(8, LATE_MS + 2).remedy.as_deref(), Some(FULL));
+        let judged = |last, now_ms| {
+            check_period(
+                Some(RestorableSpan { from_ms: 0, until_ms: 1, first: 0, last }),
+                &status,
+                now_ms,
+                DISK_FULL_REMEDY,
+            )
+        };
+        assert_eq!(judged(8, LOG_LAG_MS_MAX).remedy, None);
+        assert_eq!(judged(9, LOG_LAG_MS_MAX + 2).remedy, None);
+        assert_eq!(judged(8, LOG_LAG_MS_MAX + 2).remedy.as_deref(), Some(DISK_FULL_REMEDY));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! the certificates are valid.
 
 use super::{
-    finding::{AS_ROOT, Finding, ON_AGENT, ok, problem, unknown, warning},
+    finding::{AGENT_REMEDY, Finding, SUDO_REMEDY, ok, problem, unknown, warning},
     settings::{Settings, installed_version},
 };
 use crate::{
@@ -24,14 +24,14 @@ use std::{
 use x509_parser::pem::Pem;
 
 /// A larger difference is a wrong clock: the header has whole seconds, and the response takes time.
-const SKEW: Duration = Duration::from_secs(3);
-const SKEW_MUCH: Duration = Duration::from_secs(60);
+const SKEW_WARNING: Duration = Duration::from_secs(3);
+const SKEW_CRITICAL: Duration = Duration::from_secs(60);
 const START_OR_UPGRADE: &str = "start these servers, or upgrade them if they run an older version";
 /// A service that restarted as often does not work.
 const RESTARTS_MIN: u64 = 3;
 const DAY_S: i64 = 24 * 3600;
 /// Certificates that an operator has to renew are reported this many days ahead.
-const SOON_DAYS: i64 = 14;
+const EXPIRY_WARNING_DAYS: i64 = 14;
 
 /// The status that a node reported, and the difference of its clock.
 struct NodeReport {
@@ -41,7 +41,7 @@ struct NodeReport {
 }
 
 /// The findings, and the facts that other checks need.
-pub(super) struct Seen {
+pub(super) struct ClusterFindings {
     pub(super) findings: Vec<Finding>,
     /// The addresses at which members reach each other.
     pub(super) addresses: Vec<String>,
@@ -49,24 +49,24 @@ pub(super) struct Seen {
 }
 
 /// `is_agent`: this host has no certificate for other nodes, and the status is that of the server that it uses.
-pub(super) async fn look(settings: &Settings, is_agent: bool, context: &Context) -> Seen {
-    let only = |findings| Seen { findings, addresses: Vec::new(), is_leaderless: false };
+pub(super) async fn check(settings: &Settings, is_agent: bool, context: &Context) -> ClusterFindings {
+    let only = |findings| ClusterFindings { findings, addresses: Vec::new(), is_leaderless: false };
     let mut findings = if is_agent { Vec::new() } else { certificate_files(settings) };
-    let told = match ask(&context.client).await {
-        Ok(told) => told,
+    let reported = match fetch_report(&context.client).await {
+        Ok(reported) => reported,
         Err(error) if is_agent => {
             let is_refused = error.downcast_ref::<ClientError>().and_then(ClientError::status) == Some(403);
             let remedy =
-                if is_refused { ON_AGENT } else { "let this host reach a server first: see the check `server`" };
+                if is_refused { AGENT_REMEDY } else { "let this host reach a server first: see the check `server`" };
             findings.push(unknown("cluster", error.to_string(), remedy));
             return only(findings);
         }
         Err(error) => {
-            findings.push(unanswered(&error, settings));
+            findings.push(diagnose_no_status(&error, settings));
             return only(findings);
         }
     };
-    let status = &told.status;
+    let status = &reported.status;
     if status.members.is_empty() {
         let waits = status.node.waiting.clone().unwrap_or_else(|| "this node is not in a cluster yet".to_owned());
         let sudo = server::sudo();
@@ -80,18 +80,18 @@ pub(super) async fn look(settings: &Settings, is_agent: bool, context: &Context)
         let found = format!("{} accepts no writes: {why}", status.node.name);
         problem("writes", found, "free space on its disk; runbooks/disk-full.md describes how")
     }));
-    findings.extend(compare_members(&told, is_agent, context).await);
+    findings.extend(compare_members(&reported, is_agent, context).await);
     if !is_agent {
-        findings.extend(own_certificate(status, settings.certificate_life()));
-        findings.extend(take_over(status, &settings.sealing_key()));
+        findings.extend(own_certificate(status, settings.certificate_lifetime()));
+        findings.extend(check_takeover(status, &settings.sealing_key()));
     }
     // A node that has always been alone in its cluster has no address for others.
     let addresses = status.members.iter().map(|member| member.rpc.clone()).filter(|rpc| !rpc.is_empty());
-    Seen { findings, addresses: addresses.collect(), is_leaderless: !status.has_quorum }
+    ClusterFindings { findings, addresses: addresses.collect(), is_leaderless: !status.has_quorum }
 }
 
 /// Reports whether a learner could continue the cluster if all voters were lost. Returns `None` for other nodes.
-fn take_over(status: &ClusterStatus, key: &Path) -> Option<Finding> {
+fn check_takeover(status: &ClusterStatus, key: &Path) -> Option<Finding> {
     const CHECK: &str = "take-over";
     if status.node.role != Role::Learner {
         return None;
@@ -109,10 +109,10 @@ fn take_over(status: &ClusterStatus, key: &Path) -> Option<Finding> {
 }
 
 /// Describes a host whose server does not answer, without another request to it.
-pub(super) fn silent(error: &anyhow::Error, settings: &Settings) -> Seen {
+pub(super) fn server_unreachable(error: &anyhow::Error, settings: &Settings) -> ClusterFindings {
     let mut findings = certificate_files(settings);
-    findings.push(unanswered(error, settings));
-    Seen { findings, addresses: Vec::new(), is_leaderless: false }
+    findings.push(diagnose_no_status(error, settings));
+    ClusterFindings { findings, addresses: Vec::new(), is_leaderless: false }
 }
 
 fn certificate_files(settings: &Settings) -> Vec<Finding> {
@@ -120,14 +120,14 @@ fn certificate_files(settings: &Settings) -> Vec<Finding> {
 }
 
 /// Explains why the server gave no status, as far as systemd and the journal of this host know it.
-fn unanswered(error: &anyhow::Error, settings: &Settings) -> Finding {
+fn diagnose_no_status(error: &anyhow::Error, settings: &Settings) -> Finding {
     let is_refused = error.downcast_ref::<ClientError>().and_then(ClientError::status) == Some(403);
     if is_refused {
-        return unknown("cluster", error.to_string(), AS_ROOT);
+        return unknown("cluster", error.to_string(), SUDO_REMEDY);
     }
-    let service = Service::ask();
-    let ended = ended(service.as_ref().and_then(Service::exit_code), settings);
-    ended.or_else(|| service.as_ref().and_then(restarting)).unwrap_or_else(|| {
+    let service = Service::query();
+    let ended = explain_exit(service.as_ref().and_then(Service::exit_code), settings);
+    ended.or_else(|| service.as_ref().and_then(check_restart_loop)).unwrap_or_else(|| {
         let remedy = "start it (systemctl start konsul), or name a node with --server URL";
         unknown("cluster", error.to_string(), remedy)
     })
@@ -137,7 +137,7 @@ fn unanswered(error: &anyhow::Error, settings: &Settings) -> Finding {
 pub(super) struct Service(String);
 
 impl Service {
-    pub(super) fn ask() -> Option<Service> {
+    pub(super) fn query() -> Option<Service> {
         const PROPERTIES: &str = "--property=ExecMainPID,ExecMainStatus,MainPID,NRestarts";
         let shown = Command::new("systemctl").args(["show", PROPERTIES, "konsul.service"]).output().ok()?;
         String::from_utf8(shown.stdout).ok().map(Service)
@@ -155,22 +155,22 @@ impl Service {
 }
 
 /// Reports a server that systemd starts again and again, with the last error in its journal.
-fn restarting(service: &Service) -> Option<Finding> {
+fn check_restart_loop(service: &Service) -> Option<Finding> {
     let count = service.value("NRestarts")?.parse::<u64>().ok().filter(|count| *count >= RESTARTS_MIN)?;
     let arguments = ["--unit=konsul", "--priority=err", "--lines=3", "--output=cat", "--quiet", "--no-pager"];
     let journal = Command::new("journalctl").args(arguments).output().map(|shown| shown.stdout).unwrap_or_default();
-    let why = cause(&String::from_utf8_lossy(&journal)).map(|line| format!(": {line}")).unwrap_or_default();
+    let why = last_error(&String::from_utf8_lossy(&journal)).map(|line| format!(": {line}")).unwrap_or_default();
     let found = format!("konsul.service does not answer, and has restarted {count} times{why}");
     Some(problem("cluster", found, "correct that; for more, see: sudo journalctl --unit konsul"))
 }
 
 /// Returns the last error in a journal, apart from the summaries that systemd adds after the cause.
-fn cause(journal: &str) -> Option<&str> {
+fn last_error(journal: &str) -> Option<&str> {
     journal.lines().rfind(|line| !line.starts_with("Failed to start ") && !line.contains("Failed at step "))
 }
 
 /// Explains why a node stays stopped, if another start would not help.
-fn ended(code: Option<u8>, settings: &Settings) -> Option<Finding> {
+fn explain_exit(code: Option<u8>, settings: &Settings) -> Option<Finding> {
     let (found, remedy) = match code? {
         2 => (
             "the node stopped: its configuration is wrong, or another process uses one of its ports",
@@ -196,20 +196,20 @@ fn ended(code: Option<u8>, settings: &Settings) -> Option<Finding> {
     Some(problem("cluster", found, remedy))
 }
 
-async fn ask(client: &Client) -> anyhow::Result<NodeReport> {
-    let answer = client.ask(&ApiRequest::get("/v1/cluster/status")).await?;
-    let skew = answer.date().map(|there| {
+async fn fetch_report(client: &Client) -> anyhow::Result<NodeReport> {
+    let response = client.send_ok(&ApiRequest::get("/v1/cluster/status")).await?;
+    let skew = response.date().map(|there| {
         let here = SystemTime::now();
         here.duration_since(there).or_else(|_| there.duration_since(here)).unwrap_or_default()
     });
-    Ok(NodeReport { status: answer.json().await?, skew })
+    Ok(NodeReport { status: response.json().await?, skew })
 }
 
 /// Compares the versions and clocks of the members. The node asks them, because they usually serve HTTP only to their own hosts.
-async fn compare_members(told: &NodeReport, is_agent: bool, context: &Context) -> Vec<Finding> {
+async fn compare_members(reported: &NodeReport, is_agent: bool, context: &Context) -> Vec<Finding> {
     match context.client.get::<UpgradeStatus>("/v1/cluster/upgrade").await {
-        Ok(all) if is_agent => vec![versions(&told.status, &all.members, None)],
-        Ok(all) => vec![versions(&told.status, &all.members, installed_version()), clocks(told, &all.members)],
+        Ok(all) if is_agent => vec![versions(&reported.status, &all.members, None)],
+        Ok(all) => vec![versions(&reported.status, &all.members, installed_version()), clocks(reported, &all.members)],
         Err(error) => {
             ["versions", "clocks"].map(|check| unknown(check, error.to_string(), "run this again in a moment")).into()
         }
@@ -221,7 +221,7 @@ fn quorum(status: &ClusterStatus) -> Finding {
     let voters = status.members.iter().filter(|member| member.voter).count();
     let see = "see `konsulctl cluster status`, and start the nodes that are down";
     if !status.has_quorum {
-        return problem(CHECK, format!("no leader: {}", leaderless::reachable(status)), see);
+        return problem(CHECK, format!("no leader: {}", leaderless::describe_reachability(status)), see);
     }
     if status.healthy.is_none() {
         return unknown(
@@ -232,11 +232,15 @@ fn quorum(status: &ClusterStatus) -> Finding {
     }
     let found = format!("{voters} voters, of which {} may fail", status.failure_tolerance);
     match (voters, status.failure_tolerance) {
-        (1, _) => warning(CHECK, "one voter: if it fails, the cluster stops", add(status, "add two nodes", 2)),
-        (2, _) => warning(CHECK, found, add(status, "two nodes are less safe than one: add a third", 1)),
-        (_, 0) => problem(CHECK, format!("{found}: the next failure stops the cluster{}", not_alive(status)), see),
+        (1, _) => {
+            warning(CHECK, "one voter: if it fails, the cluster stops", add_nodes_hint(status, "add two nodes", 2))
+        }
+        (2, _) => warning(CHECK, found, add_nodes_hint(status, "two nodes are less safe than one: add a third", 1)),
+        (_, 0) => {
+            problem(CHECK, format!("{found}: the next failure stops the cluster{}", unhealthy_members(status)), see)
+        }
         (_, _) if status.healthy == Some(false) => {
-            warning(CHECK, format!("{found}; not all voters are healthy{}", not_alive(status)), see)
+            warning(CHECK, format!("{found}; not all voters are healthy{}", unhealthy_members(status)), see)
         }
         (_, _) => ok(CHECK, found),
     }
@@ -244,7 +248,7 @@ fn quorum(status: &ClusterStatus) -> Finding {
 
 /// Describes how to add nodes to this cluster. Tokens need a cluster that signs certificates itself, now or later: a node that is alone has
 /// no certificate until it creates its first token.
-fn add(status: &ClusterStatus, what: &str, count: u64) -> String {
+fn add_nodes_hint(status: &ClusterStatus, what: &str, count: u64) -> String {
     let takes_tokens = match &status.node.certificate {
         Some(own) => own.authority.is_some(),
         None => status.members.len() == 1,
@@ -258,7 +262,7 @@ fn add(status: &ClusterStatus, what: &str, count: u64) -> String {
 }
 
 /// Lists the members with a problem, and the problem.
-fn not_alive(status: &ClusterStatus) -> String {
+fn unhealthy_members(status: &ClusterStatus) -> String {
     let problems =
         status.members.iter().filter_map(|member| Some(format!("{}: {}", member.name, member.problem.as_ref()?)));
     let problems: Vec<String> = problems.collect();
@@ -297,13 +301,13 @@ fn versions(status: &ClusterStatus, others: &[UpgradeMember], installed: Option<
     ok(CHECK, all)
 }
 
-fn clocks(told: &NodeReport, others: &[UpgradeMember]) -> Finding {
+fn clocks(reported: &NodeReport, others: &[UpgradeMember]) -> Finding {
     const CHECK: &str = "clocks";
-    let own_name = told.status.node.name.as_str();
+    let own_name = reported.status.node.name.as_str();
     let of_others = others.iter().filter_map(|member| {
         Some((format!("{} and {own_name}", member.name), Duration::from_millis(member.clock_skew_ms?)))
     });
-    let own = told.skew.map(|skew| (format!("{own_name} and this host"), skew));
+    let own = reported.skew.map(|skew| (format!("{own_name} and this host"), skew));
     let Some((hosts, skew)) = own.into_iter().chain(of_others).max_by_key(|(_, skew)| *skew) else {
         return unknown(CHECK, "no node reports its time", "is that a Konsul server? see --server");
     };
@@ -312,9 +316,9 @@ fn clocks(told: &NodeReport, others: &[UpgradeMember]) -> Finding {
     let found = format!("the clocks of {hosts} differ by {} s", skew.as_secs());
     let remedy = "run chrony or systemd-timesyncd on both: the validity of certificates and tokens depends on the \
                   clocks";
-    if skew >= SKEW_MUCH {
+    if skew >= SKEW_CRITICAL {
         problem(CHECK, found, remedy)
-    } else if skew >= SKEW {
+    } else if skew >= SKEW_WARNING {
         warning(CHECK, found, remedy)
     } else if silent.is_empty() {
         ok(CHECK, "the clocks of all nodes agree with this host")
@@ -362,7 +366,7 @@ fn certificate_file(key: &'static str, path: &PathBuf) -> Finding {
     let remedy = "renew it and replace the file; the node notices the new file by itself";
     match days {
         ..0 => problem(CHECK, format!("{shown} has expired"), remedy),
-        0..SOON_DAYS => warning(CHECK, format!("{shown} is valid for {days} days"), remedy),
+        0..EXPIRY_WARNING_DAYS => warning(CHECK, format!("{shown} is valid for {days} days"), remedy),
         _ => ok(CHECK, format!("{shown} is valid for {days} days")),
     }
 }
@@ -381,15 +385,15 @@ mod tests {
     fn the_cause_of_a_failed_start_is_not_the_summary_of_systemd() {
         let first = "konsul.service: Failed to set up mount namespacing: /bin/kill: No such file or directory";
         let journal = format!("{first}\nkonsul.service: Failed at step NAMESPACE\nFailed to start konsul.service.\n");
-        assert_eq!(cause(&journal), Some(first));
+        assert_eq!(last_error(&journal), Some(first));
     }
 
     #[test]
     fn the_advice_for_a_removed_node_is_not_a_restart() {
-        let settings = Settings::of("");
-        let removed = ended(Some(3), &settings).expect("a finding").remedy.expect("a remedy");
+        let settings = Settings::parse("");
+        let removed = explain_exit(Some(3), &settings).expect("a finding").remedy.expect("a remedy");
         assert!(removed.starts_with("to join again, as root: konsulctl recover rejoin -"), "{removed}");
         assert!(removed.contains("mv /var/lib/konsul/*") && removed.contains("cluster join"), "{removed}");
-        assert_eq!((ended(Some(0), &settings), ended(None, &settings)), (None, None));
+        assert_eq!((explain_exit(Some(0), &settings), explain_exit(None, &settings)), (None, None));
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 /// Returns a problem if the node found a mistake when it last read the files. The cluster lists it, too, from the same check, so it is
 /// removed from `failures`.
-pub(super) async fn look(context: &Context, failures: Option<&mut Problems>) -> Option<Finding> {
+pub(super) async fn check(context: &Context, failures: Option<&mut Problems>) -> Option<Finding> {
     // Other findings report a node that does not answer, and a user without the permission.
     let checks: BTreeMap<String, Check> = context.client.get(Path::new("/v1/agent/checks")).await.ok()?;
     let Check { node, output, notes, .. } = checks.get(DEFINITIONS_CHECK)?;

@@ -1,6 +1,6 @@
 //! Checks the data directory: the kind of file system, the free space, and the duration of a flush.
 
-use super::finding::{AS_ROOT, Finding, ok, problem, unknown, warning};
+use super::finding::{Finding, SUDO_REMEDY, ok, problem, unknown, warning};
 use super::settings::Settings;
 use indicatif::HumanBytes;
 use rustix::fs::{Mode, OFlags, StatVfs};
@@ -11,16 +11,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// A write waits for a flush on a majority, so every client notices a flush this slow.
-const SLOW: Duration = Duration::from_millis(10);
+const FLUSH_TIME_WARNING: Duration = Duration::from_millis(10);
 /// A flush this slow puts heartbeats and elections at risk.
-const TOO_SLOW: Duration = Duration::from_millis(50);
+const FLUSH_TIME_CRITICAL: Duration = Duration::from_millis(50);
 /// Enough flushes for a useful measurement, in a time that a user accepts.
-const FLUSHES: usize = 40;
-const PATIENCE: Duration = Duration::from_secs(4);
+const FLUSH_SAMPLES: usize = 40;
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(4);
 const BLOCK: [u8; 4096] = [0x5a; 4096];
 
 /// Unsuitable file systems, by the magic number of statfs(2).
-const UNFIT: [(u64, &str, &str); 8] = [
+const UNSUITABLE_FILE_SYSTEMS: [(u64, &str, &str); 8] = [
     (0x0102_1994, "tmpfs", "its content is lost when the host stops"),
     (0x8584_58f6, "ramfs", "its content is lost when the host stops"),
     (0x6969, "nfs", "flushes and locks are not reliable there"),
@@ -31,14 +31,17 @@ const UNFIT: [(u64, &str, &str); 8] = [
     (0x794c_7630, "overlayfs", "it is deleted with the container; mount a volume"),
 ];
 
-pub(super) fn look(settings: &Settings) -> Vec<Finding> {
+pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     let data_dir = settings.data_dir();
-    let place = existing(&data_dir);
+    let directory = existing_ancestor(&data_dir);
     let reserve = settings.free_reserve_bytes();
-    let mut found =
-        vec![file_system(&data_dir, &place), free_space(&place, "storage.data_dir", reserve), flush(&place)];
-    if let Some(state) = settings.state_dir().map(|dir| existing(&dir))
-        && device(&state) != device(&place)
+    let mut found = vec![
+        file_system(&data_dir, &directory),
+        free_space(&directory, "storage.data_dir", reserve),
+        check_flush_time(&directory),
+    ];
+    if let Some(state) = settings.state_dir().map(|dir| existing_ancestor(&dir))
+        && device(&state) != device(&directory)
     {
         // The node reserves at most a quarter of the file system of the state.
         let quarter =
@@ -53,17 +56,17 @@ fn device(dir: &Path) -> Option<u64> {
 }
 
 /// Returns the directory or, before the installation, its closest existing parent.
-fn existing(dir: &Path) -> PathBuf {
+fn existing_ancestor(dir: &Path) -> PathBuf {
     dir.ancestors().find(|dir| dir.is_dir()).map_or_else(|| PathBuf::from("/"), Path::to_path_buf)
 }
 
-fn file_system(data_dir: &Path, place: &Path) -> Finding {
+fn file_system(data_dir: &Path, directory: &Path) -> Finding {
     const CHECK: &str = "file system";
-    let kind = match rustix::fs::statfs(place) {
+    let kind = match rustix::fs::statfs(directory) {
         Ok(found) => u64::try_from(found.f_type).unwrap_or(0) & 0xffff_ffff,
-        Err(error) => return unknown(CHECK, format!("{}: {error}", place.display()), AS_ROOT),
+        Err(error) => return unknown(CHECK, format!("{}: {error}", directory.display()), SUDO_REMEDY),
     };
-    match UNFIT.iter().find(|(number, ..)| *number == kind) {
+    match UNSUITABLE_FILE_SYSTEMS.iter().find(|(number, ..)| *number == kind) {
         Some((_, name, why)) => problem(
             CHECK,
             format!("{} is on {name}: {why}", data_dir.display()),
@@ -73,18 +76,18 @@ fn file_system(data_dir: &Path, place: &Path) -> Finding {
     }
 }
 
-fn free_space(place: &Path, setting: &str, reserve: u64) -> Finding {
+fn free_space(directory: &Path, setting: &str, reserve: u64) -> Finding {
     const CHECK: &str = "free space";
-    let StatVfs { f_frsize, f_bavail, f_favail, f_files, .. } = match rustix::fs::statvfs(place) {
+    let StatVfs { f_frsize, f_bavail, f_favail, f_files, .. } = match rustix::fs::statvfs(directory) {
         Ok(found) => found,
-        Err(error) => return unknown(CHECK, format!("{}: {error}", place.display()), AS_ROOT),
+        Err(error) => return unknown(CHECK, format!("{}: {error}", directory.display()), SUDO_REMEDY),
     };
     let free = f_bavail.saturating_mul(f_frsize);
-    let found = format!("{} free in {}", HumanBytes(free), place.display());
+    let found = format!("{} free in {}", HumanBytes(free), directory.display());
     if f_files > 0 && f_favail == 0 {
         return problem(
             CHECK,
-            format!("no inodes are free in {}", place.display()),
+            format!("no inodes are free in {}", directory.display()),
             "delete files in this file system",
         );
     }
@@ -101,13 +104,13 @@ fn free_space(place: &Path, setting: &str, reserve: u64) -> Finding {
 }
 
 /// Measures writes like those of the log: one block, then a flush, repeatedly.
-fn flush(place: &Path) -> Finding {
+fn check_flush_time(directory: &Path) -> Finding {
     const CHECK: &str = "flush";
-    let mut took = match flushes(place) {
+    let mut took = match measure_flushes(directory) {
         Ok(took) => took,
         Err(error) => {
-            let found = format!("cannot write in {}: {error}", place.display());
-            return unknown(CHECK, found, AS_ROOT);
+            let found = format!("cannot write in {}: {error}", directory.display());
+            return unknown(CHECK, found, SUDO_REMEDY);
         }
     };
     took.sort_unstable();
@@ -115,9 +118,9 @@ fn flush(place: &Path) -> Finding {
     let ms = |time: Duration| format!("{:.1} ms", time.as_secs_f64() * 1e3);
     let found = format!("a flush takes {}, at most {} ({} measured)", ms(median), ms(worst), took.len());
     let remedy = "use a local SSD, preferably with power-loss protection, that other processes do not write to heavily";
-    if median >= TOO_SLOW {
+    if median >= FLUSH_TIME_CRITICAL {
         problem(CHECK, found, remedy)
-    } else if median >= SLOW {
+    } else if median >= FLUSH_TIME_WARNING {
         warning(CHECK, found, remedy)
     } else {
         ok(CHECK, found)
@@ -125,11 +128,11 @@ fn flush(place: &Path) -> Finding {
 }
 
 /// Uses a file without a name, so that nothing is left behind in any case.
-fn flushes(place: &Path) -> io::Result<Vec<Duration>> {
-    let file: OwnedFd = rustix::fs::open(place, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RUSR)?;
-    let (mut took, began) = (Vec::with_capacity(FLUSHES), Instant::now());
+fn measure_flushes(directory: &Path) -> io::Result<Vec<Duration>> {
+    let file: OwnedFd = rustix::fs::open(directory, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RUSR)?;
+    let (mut took, began) = (Vec::with_capacity(FLUSH_SAMPLES), Instant::now());
     let mut at = 0;
-    while took.len() < FLUSHES && (took.is_empty() || began.elapsed() < PATIENCE) {
+    while took.len() < FLUSH_SAMPLES && (took.is_empty() || began.elapsed() < MEASUREMENT_TIMEOUT) {
         let before = Instant::now();
         rustix::io::pwrite(&file, &BLOCK, at)?;
         rustix::fs::fdatasync(&file)?;

@@ -1,6 +1,6 @@
 //! Fetches the current problems of the cluster. The node evaluates them for all clients: see `GET /v1/cluster/problems`.
 
-use super::finding::{AS_ROOT, Finding, Verdict, ok, unknown, warning};
+use super::finding::{Finding, SUDO_REMEDY, Verdict, ok, unknown, warning};
 use crate::{context::Context, output::with_age, path::Path};
 use konsul_api::{
     problems::{Problem, ProblemKind, Problems, Reason},
@@ -12,38 +12,38 @@ const CHECK: &str = "failures";
 const LISTED_MAX: usize = 10;
 
 /// Returns `None` if the server does not report it. Also answers without a leader.
-pub(super) async fn ask(context: &Context) -> Option<Problems> {
+pub(super) async fn fetch(context: &Context) -> Option<Problems> {
     let path = Path::new("/v1/cluster/problems").flag("stale", true);
     // An older server does not judge.
-    context.client.get(path).await.ok().filter(|answer: &Problems| !answer.headline.is_empty())
+    context.client.get(path).await.ok().filter(|response: &Problems| !response.headline.is_empty())
 }
 
 /// Returns whether the response is from the time without a leader. An agent may have cached an older one.
-pub(super) fn knows_it(answer: &Problems) -> bool {
-    answer
+pub(super) fn reports_no_leader(response: &Problems) -> bool {
+    response
         .problems
         .iter()
         .any(|problem| problem.reason.map_or(problem.kind == ProblemKind::Quorum, |reason| reason == Reason::NoLeader))
 }
 
 /// Returns one finding for each cause. They are warnings, because the doctor's exit code is about the cluster and not about its services.
-pub(super) fn findings(answer: &Problems, now_ms: u64) -> Vec<Finding> {
+pub(super) fn findings(response: &Problems, now_ms: u64) -> Vec<Finding> {
     let causes: Vec<&Problem> =
-        answer.problems.iter().filter(|problem| problem.explanation.explained_by.is_none()).collect();
+        response.problems.iter().filter(|problem| problem.explanation.explained_by.is_none()).collect();
     let mut findings: Vec<Finding> = causes.iter().take(LISTED_MAX).map(|problem| finding(problem, now_ms)).collect();
     if causes.len() > LISTED_MAX {
         let found = format!("{} more problems", causes.len() - LISTED_MAX);
         findings.push(warning(CHECK, found, "konsulctl services; konsulctl nodes"));
     }
     let hidden: Vec<String> =
-        answer.hidden.iter().map(|hidden| format!("{} ({})", hidden.what, hidden.right)).collect();
+        response.hidden.iter().map(|hidden| format!("{} ({})", hidden.what, hidden.right)).collect();
     if !hidden.is_empty() {
-        findings.push(unknown(CHECK, format!("this user may not see {}", hidden.join(", ")), AS_ROOT));
+        findings.push(unknown(CHECK, format!("this user may not see {}", hidden.join(", ")), SUDO_REMEDY));
     }
-    let unknowns = answer.unknown.iter().map(|text| unknown(CHECK, text.clone(), "run this again in a moment"));
+    let unknowns = response.unknown.iter().map(|text| unknown(CHECK, text.clone(), "run this again in a moment"));
     findings.extend(unknowns);
-    if findings.is_empty() && answer.count == 0 {
-        findings.push(ok(CHECK, answer.headline.clone()));
+    if findings.is_empty() && response.count == 0 {
+        findings.push(ok(CHECK, response.headline.clone()));
     }
     findings
 }
@@ -59,9 +59,9 @@ fn finding(problem: &Problem, now_ms: u64) -> Finding {
 }
 
 /// Returns the first sentence of the doctor: what fails in the cluster or why that is unknown, else the worst problem of this host.
-pub(super) fn headline(answer: Option<&Problems>, findings: &[Finding]) -> String {
-    if let Some(answer) = answer.filter(|answer| answer.count > 0) {
-        return answer.headline.clone();
+pub(super) fn headline(response: Option<&Problems>, findings: &[Finding]) -> String {
+    if let Some(response) = response.filter(|response| response.count > 0) {
+        return response.headline.clone();
     }
     let first_line = |finding: &Finding| finding.found.lines().next().unwrap_or_default().to_owned();
     let is_unanswered = |finding: &&Finding| match finding.verdict {
@@ -75,9 +75,9 @@ pub(super) fn headline(answer: Option<&Problems>, findings: &[Finding]) -> Strin
         return format!("It is unknown what fails: {}", first_line(unanswered));
     }
     let worst = findings.iter().find(|finding| finding.verdict == Verdict::Problem);
-    match (worst, answer) {
+    match (worst, response) {
         (Some(worst), _) => format!("This host has a problem with its {}: {}", worst.check, first_line(worst)),
-        (None, Some(answer)) => answer.headline.clone(),
+        (None, Some(response)) => response.headline.clone(),
         (None, None) => "It is unknown what fails: the server does not report it".to_owned(),
     }
 }
@@ -100,19 +100,19 @@ mod tests {
 
     #[test]
     fn everyday_situations_are_described_as_in_the_golden_file() {
-        let answers = concat!(env!("CARGO_MANIFEST_DIR"), "/../daemon/api/testdata/problems.jsonl");
-        let answers = std::fs::read_to_string(answers).expect("the answers");
+        let responses = concat!(env!("CARGO_MANIFEST_DIR"), "/../daemon/api/testdata/problems.jsonl");
+        let responses = std::fs::read_to_string(responses).expect("the answers");
         let mut lines = Vec::new();
-        for line in answers.lines() {
-            let Situation { about, answer } = serde_json::from_str(line).expect("a situation");
-            let findings = findings(&answer, NOW_MS);
-            assert_eq!(headline(Some(&answer), &findings), answer.headline, "the page and the doctor say the same");
-            lines.push(format!("{about}: {}", answer.headline));
+        for line in responses.lines() {
+            let Situation { about, answer: response } = serde_json::from_str(line).expect("a situation");
+            let findings = findings(&response, NOW_MS);
+            assert_eq!(headline(Some(&response), &findings), response.headline, "the page and the doctor say the same");
+            lines.push(format!("{about}: {}", response.headline));
             for Finding { verdict, found, remedy, .. } in findings {
                 lines.push(format!("  {}: {found}", verdict.as_str()));
                 lines.extend(remedy.map(|remedy| format!("      {remedy}")));
             }
-            let message = text_about(&answer, NOW_MS).unwrap_or_default();
+            let message = text_about(&response, NOW_MS).unwrap_or_default();
             lines.extend(message.lines().map(|line| format!("  notification: {line}")));
         }
         let found = format!("{}\n", lines.join("\n"));

@@ -41,26 +41,27 @@ pub(crate) struct Finding {
 }
 
 /// The remedy if this user may not read what a check needs.
-pub(super) const AS_ROOT: &str = "run this with sudo";
+pub(super) const SUDO_REMEDY: &str = "run this with sudo";
 
 /// The remedy for a missing permission on an agent, where root needs a token, too.
-pub(super) const ON_AGENT: &str = "run this on a server, or set KONSUL_HTTP_TOKEN to a token that may read the cluster";
+pub(super) const AGENT_REMEDY: &str =
+    "run this on a server, or set KONSUL_HTTP_TOKEN to a token that may read the cluster";
 
 /// Corrects the remedy of a finding about the cluster for an agent.
-pub(super) fn on_agent(finding: Finding) -> Finding {
-    let remedy = finding.remedy.map(|remedy| if remedy == AS_ROOT { ON_AGENT.to_owned() } else { remedy });
+pub(super) fn with_agent_remedy(finding: Finding) -> Finding {
+    let remedy = finding.remedy.map(|remedy| if remedy == SUDO_REMEDY { AGENT_REMEDY.to_owned() } else { remedy });
     Finding { remedy, ..finding }
 }
 
 /// Replaces all checks that need root by one finding.
-pub(super) fn without_root(findings: Vec<Finding>) -> Vec<Finding> {
-    let is_for_root = |finding: &Finding| finding.remedy.as_deref() == Some(AS_ROOT);
+pub(super) fn merge_sudo_findings(findings: Vec<Finding>) -> Vec<Finding> {
+    let is_for_root = |finding: &Finding| finding.remedy.as_deref() == Some(SUDO_REMEDY);
     let (for_root, mut others): (Vec<_>, Vec<_>) = findings.into_iter().partition(is_for_root);
     if !for_root.is_empty() {
         let mut checks: Vec<&str> = for_root.iter().map(|finding| finding.check).collect();
         checks.dedup();
         let found = format!("only root can see more about: {}", checks.join(", "));
-        others.push(unknown("rights", found, AS_ROOT));
+        others.push(unknown("rights", found, SUDO_REMEDY));
     }
     others
 }

@@ -1,14 +1,14 @@
 //! Checks the host and the daemon's process: the clock, the limits of the kernel, the sandbox.
 
 use super::cluster::Service;
-use super::finding::{AS_ROOT, Finding, ok, problem, unknown, warning};
+use super::finding::{Finding, SUDO_REMEDY, ok, problem, unknown, warning};
 use super::net;
 use super::settings::Settings;
 use std::fs;
 use std::process::Command;
 
 /// Files that a node needs in addition to client connections: its data, the other nodes, blocking queries.
-const FILES_BESIDE: u64 = 1024;
+const EXTRA_OPEN_FILES: u64 = 1024;
 /// Minimum queue of connections that wait to be accepted while the service restarts.
 const BACKLOG_MIN: u64 = 1024;
 
@@ -23,8 +23,8 @@ pub(super) struct Process {
 impl Process {
     /// Finds the process that listens on a configured address, or else the main process of this host's unit.
     pub(super) fn find(settings: &Settings) -> Option<Process> {
-        let of_unit = || Service::ask()?.value("MainPID")?.parse().ok().filter(|pid| *pid != 0);
-        let holders = settings.listens().into_iter().find_map(|(_, address)| net::holder_of(address));
+        let of_unit = || Service::query()?.value("MainPID")?.parse().ok().filter(|pid| *pid != 0);
+        let holders = settings.listen_addresses().into_iter().find_map(|(_, address)| net::port_owner(address));
         let pid = holders.filter(|(_, name)| name == "konsuld").map(|(pid, _)| pid).or_else(of_unit)?;
         let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
         Some(Process { pid, status: read("status"), limits: read("limits") })
@@ -43,7 +43,7 @@ impl Process {
     }
 }
 
-pub(super) fn look(settings: &Settings, process: Option<&Process>) -> Vec<Finding> {
+pub(super) fn check(settings: &Settings, process: Option<&Process>) -> Vec<Finding> {
     let mut findings = vec![clock(), backlog()];
     match process {
         Some(process) => findings.extend([open_files(settings, process), sandbox(process)]),
@@ -59,10 +59,10 @@ pub(super) fn look(settings: &Settings, process: Option<&Process>) -> Vec<Findin
 fn clock() -> Finding {
     const CHECK: &str = "clock";
     let remedy = "run chrony or systemd-timesyncd";
-    let said = Command::new("timedatectl").args(["show", "--property=NTPSynchronized", "--value"]).output();
-    match said.map(|said| String::from_utf8_lossy(&said.stdout).trim().to_owned()) {
-        Ok(said) if said == "yes" => ok(CHECK, "synchronised"),
-        Ok(said) if said == "no" => warning(CHECK, "the clock of this host is not synchronised", remedy),
+    let text = Command::new("timedatectl").args(["show", "--property=NTPSynchronized", "--value"]).output();
+    match text.map(|text| String::from_utf8_lossy(&text.stdout).trim().to_owned()) {
+        Ok(text) if text == "yes" => ok(CHECK, "synchronised"),
+        Ok(text) if text == "no" => warning(CHECK, "the clock of this host is not synchronised", remedy),
         Ok(_) | Err(_) => unknown(CHECK, "it is unknown whether the clock is synchronised (timedatectl)", remedy),
     }
 }
@@ -82,7 +82,7 @@ fn backlog() -> Finding {
 
 fn open_files(settings: &Settings, process: &Process) -> Finding {
     const CHECK: &str = "open files";
-    let wanted = settings.connections_max() + FILES_BESIDE;
+    let wanted = settings.connections_max() + EXTRA_OPEN_FILES;
     match process.open_files_max() {
         Some(most) if most < wanted => problem(
             CHECK,
@@ -90,7 +90,7 @@ fn open_files(settings: &Settings, process: &Process) -> Finding {
             "set LimitNOFILE=1048576 in the unit, which is its default, or lower http.connections_max",
         ),
         Some(most) => ok(CHECK, format!("konsuld may open {most} files")),
-        None if process.limits.is_empty() => unknown(CHECK, "cannot read the limits of konsuld", AS_ROOT),
+        None if process.limits.is_empty() => unknown(CHECK, "cannot read the limits of konsuld", SUDO_REMEDY),
         None => ok(CHECK, "konsuld may open any number of files"),
     }
 }
@@ -100,7 +100,7 @@ fn sandbox(process: &Process) -> Finding {
     const CHECK: &str = "sandbox";
     let is = |name: &str, wanted: &str| process.field(name).is_some_and(|found| found == wanted);
     if process.status.is_empty() {
-        return unknown(CHECK, "cannot read the restrictions of konsuld", AS_ROOT);
+        return unknown(CHECK, "cannot read the restrictions of konsuld", SUDO_REMEDY);
     }
     let holes: Vec<&str> = [
         (is("Uid", "0"), "it runs as root"),

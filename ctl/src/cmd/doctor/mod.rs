@@ -51,51 +51,53 @@ struct Report {
 }
 
 pub(crate) async fn run(doctor: &Doctor, context: &Context) -> anyhow::Result<Exit> {
-    let (settings, of_settings) = Settings::ask(doctor.config.as_deref());
+    let (settings, of_settings) = Settings::load(doctor.config.as_deref());
     let mut findings = vec![of_settings];
     let conf = BackupConf::of_file();
-    let node = agent::look(context).await;
+    let node = agent::detect_node(context).await;
     let is_agent = matches!(node, Node::Agent(_));
-    let answers = !matches!(node, Node::Silent(_));
+    let responses = !matches!(node, Node::Unreachable(_));
     if !is_agent {
         // An agent stores no data of the cluster.
-        findings.extend(disk::look(&settings));
+        findings.extend(disk::check(&settings));
         findings.extend(backup::settings(&conf));
         findings.extend(backup::encryption(&conf));
     }
     if matches!(node, Node::Server) {
-        findings.extend(backup::moments(&conf, context).await);
-        findings.extend(notifications::look(context).await);
+        findings.extend(backup::restorable_period(&conf, context).await);
+        findings.extend(notifications::check(context).await);
     }
     let process = Process::find(&settings);
-    findings.extend(host::look(&settings, process.as_ref()));
-    findings.extend(net::ports(&settings, is_agent, answers && process.is_some()));
+    findings.extend(host::check(&settings, process.as_ref()));
+    findings.extend(net::ports(&settings, is_agent, responses && process.is_some()));
     let cluster = match node {
-        Node::Silent(error) => cluster::silent(&error, &settings),
+        Node::Unreachable(error) => cluster::server_unreachable(&error, &settings),
         Node::Agent(found) => {
             findings.push(found);
-            cluster::look(&settings, true, context).await
+            cluster::check(&settings, true, context).await
         }
-        Node::Server => cluster::look(&settings, false, context).await,
+        Node::Server => cluster::check(&settings, false, context).await,
     };
-    findings.push(net::names(&settings, cluster.addresses).await);
+    findings.push(net::check_names(&settings, cluster.addresses).await);
     findings.extend(cluster.findings);
     let mut failures = None;
-    if answers {
-        failures = failures::ask(context).await.filter(|answer| !cluster.is_leaderless || failures::knows_it(answer));
-        findings.extend(definitions::look(context, failures.as_mut()).await);
-        findings.extend(access::look(&settings, is_agent, context).await);
+    if responses {
+        failures = failures::fetch(context)
+            .await
+            .filter(|response| !cluster.is_leaderless || failures::reports_no_leader(response));
+        findings.extend(definitions::check(context, failures.as_mut()).await);
+        findings.extend(access::check(&settings, is_agent, context).await);
         findings.extend(access::join_tokens(context).await);
         findings.extend(access::default_token(&settings, context).await);
-        let of_cluster = failures.iter().flat_map(|answer| failures::findings(answer, now_ms()));
-        findings.extend(of_cluster.map(|found| if is_agent { finding::on_agent(found) } else { found }));
+        let of_cluster = failures.iter().flat_map(|response| failures::findings(response, now_ms()));
+        findings.extend(of_cluster.map(|found| if is_agent { finding::with_agent_remedy(found) } else { found }));
     }
-    findings.push(net::services(&settings).await);
-    let findings = finding::without_root(findings);
+    findings.push(net::check_service_dns(&settings).await);
+    let findings = finding::merge_sudo_findings(findings);
     let verdict = findings.iter().map(|finding| finding.verdict).max().unwrap_or(Verdict::Ok);
     let report = Report { headline: failures::headline(failures.as_ref(), &findings), verdict, findings };
-    context.output.result(&report, || in_words(&report))?;
-    context.has_told_of_nodes.set(true);
+    context.output.result(&report, || describe(&report))?;
+    context.has_printed_reachability.set(true);
     let bad = if doctor.strict { Verdict::Warning } else { Verdict::Problem };
     Ok(match (verdict >= bad, cluster.is_leaderless) {
         (false, _) => Exit::Done,
@@ -105,7 +107,7 @@ pub(crate) async fn run(doctor: &Doctor, context: &Context) -> anyhow::Result<Ex
 }
 
 /// Prints the verdict in one sentence, a table of all findings, then the remedies, the worst problem first.
-fn in_words(report: &Report) -> String {
+fn describe(report: &Report) -> String {
     let row = |f: &Finding| output::row(&[&f.check, &f.verdict.as_str(), &f.found.replace('\n', "; ")]);
     let table = output::table(&["CHECK", "VERDICT", "FOUND"], report.findings.iter().map(row));
     let mut to_do: Vec<&Finding> = report.findings.iter().filter(|finding| finding.remedy.is_some()).collect();

@@ -1,7 +1,7 @@
 //! Checks for ports that another program uses, for names that do not resolve, and whether the resolver of this host finds services.
 
 use super::{
-    finding::{AS_ROOT, Finding, ok, problem, unknown, warning},
+    finding::{Finding, SUDO_REMEDY, ok, problem, unknown, warning},
     settings::Settings,
 };
 use crate::migration;
@@ -14,21 +14,21 @@ use std::{
 };
 
 /// Timeout of a DNS query.
-const RESOLVE: Duration = Duration::from_secs(3);
+const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The link that configures systemd-resolved to ask Konsul.
-const FOR_RESOLVED: &str = "/etc/systemd/resolved.conf.d/konsul.conf";
+const RESOLVED_DROP_IN: &str = "/etc/systemd/resolved.conf.d/konsul.conf";
 /// The service that every cluster has. Its instances are the members.
-const MEMBERS: &str = "consul";
+const MEMBERS_SERVICE: &str = "consul";
 const PORT: &str = "port";
 /// The state of a listening socket in /proc/net/tcp.
-const LISTEN: &str = "0A";
+const TCP_LISTEN: &str = "0A";
 /// Programs that may use the configured ports. systemd holds them for the daemon.
-const OURS: [&str; 2] = ["konsuld", "systemd"];
+const OWN_PROCESSES: [&str; 2] = ["konsuld", "systemd"];
 
 /// `is_agent`: this host does not use the port for other nodes. `is_running`: its node should listen on the others.
 pub(super) fn ports(settings: &Settings, is_agent: bool, is_running: bool) -> Vec<Finding> {
     let listening = listening();
-    let used = settings.listens().into_iter().filter(|(key, _)| !is_agent || *key != "peer.listen");
+    let used = settings.listen_addresses().into_iter().filter(|(key, _)| !is_agent || *key != "peer.listen");
     let is_aside = migration::is_konsul_aside();
     let look = |(key, address)| match key {
         // A cluster of one keeps this port closed.
@@ -52,14 +52,16 @@ fn port(key: &'static str, wanted: SocketAddr, listening: &[(SocketAddr, String)
         }
         return ok(PORT, format!("{key} {wanted} is free"));
     };
-    match holder(inode) {
-        Some((_, name)) if OURS.contains(&name.as_str()) => ok(PORT, format!("{key} {wanted} is held by {name}")),
+    match socket_owner(inode) {
+        Some((_, name)) if OWN_PROCESSES.contains(&name.as_str()) => {
+            ok(PORT, format!("{key} {wanted} is held by {name}"))
+        }
         Some((pid, name)) => problem(
             PORT,
             format!("{key} {wanted} is in use by {name} (process {pid})"),
             format!("stop that process, or give {key} another port"),
         ),
-        None => unknown(PORT, format!("{key} {wanted} is in use; only root can see by which process"), AS_ROOT),
+        None => unknown(PORT, format!("{key} {wanted} is in use; only root can see by which process"), SUDO_REMEDY),
     }
 }
 
@@ -82,14 +84,14 @@ fn listener(line: &str) -> Option<(SocketAddr, String)> {
         _ => IpAddr::V6(Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?)),
     };
     let address = SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?);
-    (state == LISTEN).then(|| (address, inode.to_owned()))
+    (state == TCP_LISTEN).then(|| (address, inode.to_owned()))
 }
 
 /// Returns the process that listens on this address.
-pub(super) fn holder_of(address: SocketAddr) -> Option<(u32, String)> {
+pub(super) fn port_owner(address: SocketAddr) -> Option<(u32, String)> {
     let listening = listening();
     let (_, inode) = listening.iter().find(|(found, _)| *found == address)?;
-    holder(inode)
+    socket_owner(inode)
 }
 
 /// Returns the id and the name of every process.
@@ -101,26 +103,26 @@ fn processes() -> Vec<(u32, String)> {
 }
 
 /// Returns the process that has this socket open. If there are several, prefers konsuld or systemd.
-fn holder(inode: &str) -> Option<(u32, String)> {
+fn socket_owner(inode: &str) -> Option<(u32, String)> {
     let wanted = format!("socket:[{inode}]");
     let has = |pid: u32| {
         let open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         open.filter_map(|fd| fs::read_link(fd.path()).ok()).any(|link| link.as_os_str() == wanted.as_str())
     };
     let mut holders: Vec<_> = processes().into_iter().filter(|(pid, _)| has(*pid)).collect();
-    holders.sort_by_key(|(_, name)| !OURS.contains(&name.as_str()));
+    holders.sort_by_key(|(_, name)| !OWN_PROCESSES.contains(&name.as_str()));
     holders.into_iter().next()
 }
 
 /// Checks the names in the configuration and those of the cluster's members.
-pub(super) async fn names(settings: &Settings, members: Vec<String>) -> Finding {
+pub(super) async fn check_names(settings: &Settings, members: Vec<String>) -> Finding {
     const CHECK: &str = "names";
     let of_members = members.into_iter().map(|address| ("a member", address));
-    let names: BTreeSet<(&str, String)> = settings.names().into_iter().chain(of_members).collect();
+    let names: BTreeSet<(&str, String)> = settings.host_names().into_iter().chain(of_members).collect();
     let mut bad = Vec::new();
     for (key, name) in &names {
-        let answer = tokio::time::timeout(RESOLVE, tokio::net::lookup_host(name.as_str())).await;
-        match answer {
+        let response = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host(name.as_str())).await;
+        match response {
             Ok(Ok(addresses)) => {
                 if addresses.count() == 0 {
                     bad.push(format!("{name} ({key}): no address"));
@@ -142,17 +144,17 @@ pub(super) async fn names(settings: &Settings, members: Vec<String>) -> Finding 
 }
 
 /// Checks whether applications on this host find services by name.
-pub(super) async fn services(settings: &Settings) -> Finding {
+pub(super) async fn check_service_dns(settings: &Settings) -> Finding {
     const CHECK: &str = "dns";
-    let name = format!("{MEMBERS}.service.{}", settings.domain());
-    let answer = tokio::time::timeout(RESOLVE, tokio::net::lookup_host((name.as_str(), 0))).await;
-    if answer.is_ok_and(|found| found.is_ok_and(|mut addresses| addresses.next().is_some())) {
+    let name = format!("{MEMBERS_SERVICE}.service.{}", settings.domain());
+    let response = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
+    if response.is_ok_and(|found| found.is_ok_and(|mut addresses| addresses.next().is_some())) {
         return ok(CHECK, format!("applications on this host resolve {name}"));
     }
-    if Path::new(FOR_RESOLVED).symlink_metadata().is_ok() {
+    if Path::new(RESOLVED_DROP_IN).symlink_metadata().is_ok() {
         let remedy =
             "systemctl restart systemd-resolved; if that does not help: resolvectl query, and konsulctl health";
-        return problem(CHECK, format!("{FOR_RESOLVED} exists, but {name} is not found"), remedy);
+        return problem(CHECK, format!("{RESOLVED_DROP_IN} exists, but {name} is not found"), remedy);
     }
     let how = "/usr/share/doc/konsul/daemon/docs/dns.md describes how to configure it";
     ok(CHECK, format!("the resolver of this host does not query Konsul; {how}"))

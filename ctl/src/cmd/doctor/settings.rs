@@ -19,31 +19,31 @@ pub(super) struct Settings {
 
 /// Returns the output of `konsuld --version`.
 pub(super) fn installed_version() -> Option<String> {
-    let said = Konsuld::default().command(None).arg("--version").output().ok()?;
-    Some(String::from_utf8_lossy(&said.stdout).split_whitespace().nth(1)?.to_owned())
+    let text = Konsuld::default().command(None).arg("--version").output().ok()?;
+    Some(String::from_utf8_lossy(&text.stdout).split_whitespace().nth(1)?.to_owned())
 }
 
 impl Settings {
     /// Reads the configuration. If it is not valid, the defaults are used.
-    pub(super) fn ask(config: Option<&Path>) -> (Settings, Finding) {
+    pub(super) fn load(config: Option<&Path>) -> (Settings, Finding) {
         let nothing = Settings { table: Table::new() };
         let mut command = Konsuld::default().command(config);
-        let said = command.arg("--print-config").output();
+        let message = command.arg("--print-config").output();
         let program = Path::new(command.get_program()).display();
-        let said = match said {
-            Ok(said) => said,
+        let message = match message {
+            Ok(message) => message,
             Err(error) => {
                 let found = format!("cannot run {program}: {error}; the other checks use its defaults");
                 return (nothing, problem(CHECK, found, "install konsuld beside konsulctl, or put it into $PATH"));
             }
         };
-        if !said.status.success() {
-            let text = String::from_utf8_lossy(&said.stderr).trim().to_owned();
+        if !message.status.success() {
+            let text = String::from_utf8_lossy(&message.stderr).trim().to_owned();
             let remedy = "correct the configuration; `konsuld --check-config` checks it, and konsul.toml(5) describes \
                           every key";
             return (nothing, problem(CHECK, text, remedy));
         }
-        match String::from_utf8_lossy(&said.stdout).parse::<Table>() {
+        match String::from_utf8_lossy(&message.stdout).parse::<Table>() {
             Ok(table) => (Settings { table }, ok(CHECK, "valid")),
             Err(error) => {
                 let found = format!("the output of {program} --print-config cannot be read: {error}");
@@ -53,7 +53,7 @@ impl Settings {
     }
 
     #[cfg(test)]
-    pub(super) fn of(text: &str) -> Settings {
+    pub(super) fn parse(text: &str) -> Settings {
         Settings { table: text.parse().expect("TOML") }
     }
 
@@ -112,12 +112,12 @@ impl Settings {
     }
 
     /// Returns whether clients must present a certificate on the TLS port.
-    pub(super) fn checks_clients(&self) -> bool {
+    pub(super) fn requires_client_cert(&self) -> bool {
         self.text("https", "client_ca_file").is_some()
     }
 
     /// Returns the addresses on which the node listens: for clients, resolvers and other nodes.
-    pub(super) fn listens(&self) -> Vec<(&'static str, SocketAddr)> {
+    pub(super) fn listen_addresses(&self) -> Vec<(&'static str, SocketAddr)> {
         let http = self.texts("http", "listen");
         let http = if self.get("http", "listen").is_none() { vec!["127.0.0.1:8500"] } else { http };
         let rpc = self.text("peer", "listen").unwrap_or("0.0.0.0:8300");
@@ -129,7 +129,7 @@ impl Settings {
     }
 
     /// Returns the names and addresses that the node connects to, or announces to others: key and `host:port`.
-    pub(super) fn names(&self) -> Vec<(&'static str, String)> {
+    pub(super) fn host_names(&self) -> Vec<(&'static str, String)> {
         let advertised = self.text("peer", "advertise").map(|name| ("peer.advertise", name.to_owned()));
         let seeds = self.texts("discovery", "seeds").into_iter().map(|seed| ("discovery.seeds", seed.to_owned()));
         // ID=NAME@HOST:PORT
@@ -139,7 +139,7 @@ impl Settings {
     }
 
     /// Returns the lifetime of certificates from the cluster's own CA. The text has the form `259200000ms`.
-    pub(super) fn certificate_life(&self) -> Duration {
+    pub(super) fn certificate_lifetime(&self) -> Duration {
         let ms = self.text("cluster", "certificate_life").and_then(|text| text.strip_suffix("ms")?.parse().ok());
         ms.map_or(Duration::ZERO, Duration::from_millis)
     }

@@ -19,7 +19,7 @@ pub(crate) enum Clients {
                             konsulctl client create web --tenant acme --audience orders --audience stock --scope read")]
     Create {
         #[command(flatten)]
-        client: Named,
+        client: ClientName,
         /// Application that accepts the tokens (audience); may be repeated. The first one is the default
         #[arg(long, value_name = "APP", required = true)]
         audience: Vec<String>,
@@ -29,17 +29,17 @@ pub(crate) enum Clients {
     },
     /// List the clients of a tenant
     #[command(after_help = "Examples:\n  konsulctl client list --tenant acme")]
-    List(Of),
+    List(TenantArg),
     /// Show a client
     #[command(after_help = "Examples:\n  konsulctl client show web --tenant acme")]
-    Show(Named),
+    Show(ClientName),
     /// Change the audiences and scopes of a client
     #[command(after_help = "Each option replaces all previous values of its kind.\n\n\
                             Examples:\n  konsulctl client set web --tenant acme --scope read --scope write\n  \
                             konsulctl client set web --tenant acme --no-scopes")]
     Set {
         #[command(flatten)]
-        client: Named,
+        client: ClientName,
         /// Application that accepts the tokens (audience); may be repeated
         #[arg(long, value_name = "APP")]
         audience: Vec<String>,
@@ -59,7 +59,7 @@ pub(crate) enum Clients {
     )]
     Secret {
         #[command(flatten)]
-        client: Named,
+        client: ClientName,
         /// Delete the older secret, and create none
         #[arg(long)]
         delete_old: bool,
@@ -68,19 +68,19 @@ pub(crate) enum Clients {
     #[command(after_help = "Existing tokens are accepted until they expire; `konsulctl tenant show` prints their \
                             lifetime.\n\n\
                             Examples:\n  konsulctl client disable web --tenant acme")]
-    Disable(Named),
+    Disable(ClientName),
     /// Issue tokens to a client again
     #[command(after_help = "Examples:\n  konsulctl client enable web --tenant acme")]
-    Enable(Named),
+    Enable(ClientName),
     /// Delete a client
     #[command(after_help = "Its name cannot be used again in this tenant, because verifiers may still trust it.\n\n\
         Examples:\n  konsulctl client delete web --tenant acme")]
-    Delete(Named),
+    Delete(ClientName),
 }
 
 /// The tenant.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Of {
+pub(crate) struct TenantArg {
     /// Tenant of the client
     #[arg(long, value_name = "TENANT")]
     tenant: String,
@@ -88,15 +88,15 @@ pub(crate) struct Of {
 
 /// An existing object.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Named {
+pub(crate) struct ClientName {
     /// Its name
     #[arg(value_name = "CLIENT")]
     id: String,
     #[command(flatten)]
-    of: Of,
+    of: TenantArg,
 }
 
-impl Named {
+impl ClientName {
     fn path(&self, what: &str) -> Path {
         Path::below(&format!("/v1/identity/{what}/"), &format!("{}/{}", self.of.tenant, self.id))
     }
@@ -109,7 +109,7 @@ pub(crate) async fn run(clients: Clients, context: &Context) -> anyhow::Result<E
             create(&client, &request, context).await
         }
         Clients::List(of) => list(&of, context).await,
-        Clients::Show(client) => context.show(&ApiRequest::get(client.path("client")), shown).await,
+        Clients::Show(client) => context.show(&ApiRequest::get(client.path("client")), describe).await,
         Clients::Set { client, audience, scope, no_scopes } => {
             let request = ClientRequest {
                 audiences: (!audience.is_empty()).then_some(audience),
@@ -135,7 +135,7 @@ pub(crate) async fn run(clients: Clients, context: &Context) -> anyhow::Result<E
     }
 }
 
-async fn create(client: &Named, request: &ClientRequest, context: &Context) -> anyhow::Result<Exit> {
+async fn create(client: &ClientName, request: &ClientRequest, context: &Context) -> anyhow::Result<Exit> {
     let made: Client = context.client.json(&ApiRequest::post(client.path("client")).json(request)?).await?;
     context.output.result(&made, || made.secret.clone().unwrap_or_default())?;
     let tenant = Path::below("/v1/identity/tenant/", &client.of.tenant);
@@ -147,7 +147,7 @@ async fn create(client: &Named, request: &ClientRequest, context: &Context) -> a
     Ok(Exit::Done)
 }
 
-async fn list(of: &Of, context: &Context) -> anyhow::Result<Exit> {
+async fn list(of: &TenantArg, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::below("/v1/identity/clients/", &of.tenant);
     let all: Vec<Client> = context.client.get(path).await?;
     let row = |client: &Client| {
@@ -160,7 +160,7 @@ async fn list(of: &Of, context: &Context) -> anyhow::Result<Exit> {
     context.output.result(&all, || output::table(&columns, all.iter().map(row)))
 }
 
-fn shown(client: &Client) -> String {
+fn describe(client: &Client) -> String {
     output::fields(&[
         ("Client", client.id.clone()),
         ("Enabled", output::yes_no(client.enabled).to_owned()),
@@ -171,12 +171,12 @@ fn shown(client: &Client) -> String {
     ])
 }
 
-async fn change(client: &Named, request: &ClientRequest, context: &Context) -> anyhow::Result<Exit> {
+async fn change(client: &ClientName, request: &ClientRequest, context: &Context) -> anyhow::Result<Exit> {
     let request = ApiRequest::put(client.path("client")).json(request)?;
     context.show(&request, |_: &Client| format!("changed: {}", client.id)).await
 }
 
-async fn secret(client: &Named, delete_old: bool, context: &Context) -> anyhow::Result<Exit> {
+async fn secret(client: &ClientName, delete_old: bool, context: &Context) -> anyhow::Result<Exit> {
     let path = client.path("secret");
     if delete_old {
         let deleted = |_: &Client| format!("deleted: only the newest secret of {} is valid", client.id);

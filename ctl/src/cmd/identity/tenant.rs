@@ -85,7 +85,7 @@ fn path(name: &str) -> Path {
 pub(crate) async fn run(tenants: Tenants, context: &Context) -> anyhow::Result<Exit> {
     match tenants {
         Tenants::Create { name, issuer, ttl } => {
-            let request = TenantRequest { issuer: Some(issuer), token_ttl: ttl.map(duration::query) };
+            let request = TenantRequest { issuer: Some(issuer), token_ttl: ttl.map(duration::to_query) };
             let tenant: Tenant = context.client.json(&ApiRequest::post(path(&name)).json(&request)?).await?;
             context.output.result(&tenant, || format!("created: {name}"))?;
             context.output.note(&format!(
@@ -100,15 +100,15 @@ pub(crate) async fn run(tenants: Tenants, context: &Context) -> anyhow::Result<E
             let row = |tenant: &Tenant| output::row(&[&tenant.name, &tenant.issuer, &tenant.token_ttl]);
             context.output.result(&all, || output::table(&["TENANT", "ISSUER", "TOKENS LAST"], all.iter().map(row)))
         }
-        Tenants::Show { name } => context.show(&ApiRequest::get(path(&name)), shown).await,
+        Tenants::Show { name } => context.show(&ApiRequest::get(path(&name)), describe).await,
         Tenants::Set { name, ttl } => {
-            let request = TenantRequest { issuer: None, token_ttl: Some(duration::query(ttl)) };
+            let request = TenantRequest { issuer: None, token_ttl: Some(duration::to_query(ttl)) };
             let changed = |tenant: &Tenant| format!("changed: new tokens of {name} last {}", tenant.token_ttl);
             context.show(&ApiRequest::put(path(&name)).json(&request)?, changed).await
         }
         Tenants::Rotate { name, compromised } => {
             let at = Path::below("/v1/identity/rotate/", &name);
-            context.show(&ApiRequest::post(at).json(&RotationRequest { compromised })?, shown).await?;
+            context.show(&ApiRequest::post(at).json(&RotationRequest { compromised })?, describe).await?;
             if compromised {
                 context.output.note(
                     "Applications with the old keys in their cache refuse new tokens and accept those that a thief \
@@ -123,7 +123,7 @@ pub(crate) async fn run(tenants: Tenants, context: &Context) -> anyhow::Result<E
     }
 }
 
-fn shown(tenant: &Tenant) -> String {
+fn describe(tenant: &Tenant) -> String {
     let keys = tenant.keys.iter().map(|key| {
         let stage = match key.stage {
             KeyStage::Next => "signs next",

@@ -1,15 +1,15 @@
 //! `konsulctl kv export`: writes every entry as it arrives.
 
 use super::{
-    Consistency, found,
+    Consistency, get_optional,
     key::{Key, note_if_unusual},
 };
 use crate::{
     context::Context,
     exit::Exit,
-    file::{Destination, Stream, WholeFile},
+    file::{AtomicFile, Destination, Stream},
     import::transfer::may_hide_entries,
-    keys::entries::{Entry, Objects},
+    keys::entries::{Entry, ObjectReader},
     output::Output,
     path::Path,
 };
@@ -61,7 +61,7 @@ impl Format {
         let encoded = |text: &str| serde_json::to_string(text).context("encode an entry");
         match self {
             Self::Konsul => {
-                let mut line = serde_json::to_vec(&entry.exact()).context("encode an entry")?;
+                let mut line = serde_json::to_vec(&entry.with_exact_key()).context("encode an entry")?;
                 line.push(b'\n');
                 Ok(line)
             }
@@ -95,19 +95,19 @@ impl Format {
 
 pub(super) async fn run(export: &Export, context: &Context) -> anyhow::Result<Exit> {
     let mut sink = Sink::open(export.output.as_deref(), context.output)?;
-    let path = export.consistency.of(Path::kv(&export.prefix)).flag("recurse", true);
-    let mut objects = Objects::default();
+    let path = export.consistency.add_to(Path::kv(&export.prefix)).flag("recurse", true);
+    let mut objects = ObjectReader::default();
     let mut doubtful = Vec::new();
-    let answer = found(context, &path, export.partial).await?;
+    let response = get_optional(context, &path, export.partial).await?;
     if !export.partial && may_hide_entries(&context.client).await? {
         context.output.note(
             "Warning: this export may be incomplete, because Consul silently omits the keys that a token may not read. \
              Set KONSUL_HTTP_TOKEN to a management token of Consul, or accept a part with --partial",
         );
     }
-    if let Some(mut answer) = answer {
-        let bar = context.output.progress(answer.length());
-        while let Some(chunk) = answer.chunk().await? {
+    if let Some(mut response) = response {
+        let bar = context.output.progress(response.length());
+        while let Some(chunk) = response.chunk().await? {
             bar.inc(to_u64(chunk.len()));
             objects.push(&chunk);
             copy(&mut objects, &mut sink, &mut doubtful, export.format, &bar)?;
@@ -118,7 +118,7 @@ pub(super) async fn run(export: &Export, context: &Context) -> anyhow::Result<Ex
         note_if_unusual(&export.prefix, context);
     }
     for key in doubtful {
-        if found(context, &export.consistency.of(Path::kv(&key)), true).await?.is_none() {
+        if get_optional(context, &export.consistency.add_to(Path::kv(&key)), true).await?.is_none() {
             bail!(
                 "cannot export the key '{key}': its name is not UTF-8 text, and this server has an older version, \
                  which does not return the exact bytes; upgrade konsuld first"
@@ -134,7 +134,7 @@ pub(super) async fn run(export: &Export, context: &Context) -> anyhow::Result<Ex
 
 /// Copies all entries. `doubtful` receives the keys that an older server may have garbled.
 fn copy(
-    objects: &mut Objects,
+    objects: &mut ObjectReader,
     sink: &mut Sink,
     doubtful: &mut Vec<String>,
     format: Format,
@@ -154,28 +154,28 @@ fn copy(
 
 /// The destination of the entries.
 enum Sink {
-    File(WholeFile),
-    Stream { to: Stream, gathered: Vec<u8> },
+    File(AtomicFile),
+    Stream { to: Stream, buffer: Vec<u8> },
 }
 
 impl Sink {
     fn open(path: Option<&std::path::Path>, output: Output) -> anyhow::Result<Self> {
-        let to = match path.map(|path| Destination::of(path, output)).transpose()? {
-            Some(Destination::File(path)) => return Ok(Self::File(WholeFile::create(path)?)),
+        let to = match path.map(|path| Destination::open(path, output)).transpose()? {
+            Some(Destination::File(path)) => return Ok(Self::File(AtomicFile::create(path)?)),
             Some(Destination::Stream(stream)) => stream,
             None => Stream::Stdout(output),
         };
-        Ok(Self::Stream { to, gathered: Vec::new() })
+        Ok(Self::Stream { to, buffer: Vec::new() })
     }
 
     fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
         match self {
             Self::File(file) => file.write(bytes),
-            Self::Stream { to, gathered } => {
-                gathered.extend_from_slice(bytes);
-                if gathered.len() >= FLUSH_BYTES {
-                    to.write(gathered)?;
-                    gathered.clear();
+            Self::Stream { to, buffer } => {
+                buffer.extend_from_slice(bytes);
+                if buffer.len() >= FLUSH_BYTES {
+                    to.write(buffer)?;
+                    buffer.clear();
                 }
                 Ok(())
             }
@@ -185,7 +185,7 @@ impl Sink {
     fn finish(self) -> anyhow::Result<()> {
         match self {
             Self::File(file) => file.finish(),
-            Self::Stream { mut to, gathered } => to.write(&gathered),
+            Self::Stream { mut to, buffer } => to.write(&buffer),
         }
     }
 }
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn consuls_array_looks_as_consul_writes_it_and_has_exact_flags() {
+    fn the_consul_format_matches_consul_and_has_exact_flags() {
         let answered = [
             r#"{"LockIndex":0,"Key":"lock","Flags":3304740253564472344,"Value":"bWU=","CreateIndex":1,"ModifyIndex":1}"#,
             r#"{"LockIndex":0,"Key":"a \"b\"","Flags":0,"Value":null,"CreateIndex":1,"ModifyIndex":1}"#,

@@ -1,6 +1,6 @@
 //! `konsulctl kv forget`: removes old values from the history, for example secrets.
 
-use super::{history::no_change, key::Key};
+use super::{history::no_history_message, key::Key};
 use crate::{
     client::ApiRequest,
     context::Context,
@@ -44,7 +44,7 @@ pub(super) async fn run(args: &Forget, context: &Context) -> anyhow::Result<Exit
     let needs_changes = !args.all && (args.always.is_none() || is_like_prefix);
     if needs_changes && history(key, is_tree, context).await?.changes.is_empty() {
         let hint = if is_like_prefix { "; to name all keys that start with it, add --recurse" } else { "" };
-        bail!("{}{hint}", no_change(key));
+        bail!("{}{hint}", no_history_message(key));
     }
     forget(key, is_tree, args.always, context).await?;
     let of = if args.all { "all keys".to_owned() } else { key.to_string() };

@@ -5,8 +5,8 @@ use crate::{
     context::Context,
     duration::now_ms,
     exit::Exit,
-    keys::display::{shown, time, writer},
-    output::{self, Word},
+    keys::display::{table_value, time, writer},
+    output::{self, ApiName},
     path::Path,
 };
 use konsul_api::{
@@ -46,7 +46,7 @@ pub(super) async fn run(args: &ShowHistory, context: &Context) -> anyhow::Result
         let path = Path::history(key).flag("recurse", true).with("limit", &args.limit);
         context.client.get(path.with("since", &since_ms)).await?
     } else {
-        let mut history = of_key(key.named()?, context).await?;
+        let mut history = fetch(key.non_empty()?, context).await?;
         history.changes.retain(|change| change.time.is_none_or(|time| time >= since_ms));
         history
     };
@@ -55,7 +55,7 @@ pub(super) async fn run(args: &ShowHistory, context: &Context) -> anyhow::Result
     }
     if history.changes.is_empty() && !context.output.is_json() {
         let why = if args.since.is_some() { " in this time; to see older ones, leave out --since" } else { "" };
-        context.output.note(&format!("{}{why}", no_change(key)));
+        context.output.note(&format!("{}{why}", no_history_message(key)));
         return Ok(Exit::Done);
     }
     // The server shortens a list. A list of exactly this length may be a short one.
@@ -65,7 +65,7 @@ pub(super) async fn run(args: &ShowHistory, context: &Context) -> anyhow::Result
         if args.recurse {
             return table(&history.changes, "KEY", |change| text::escape_name(change.name()));
         }
-        let value = |change: &KeyChange| change.old.as_ref().and_then(|old| old.value.as_deref()).map(shown);
+        let value = |change: &KeyChange| change.old.as_ref().and_then(|old| old.value.as_deref()).map(table_value);
         table(&history.changes, "OLD VALUE", |change| value(change).unwrap_or_else(|| "-".to_owned()))
     })?;
     if may_have_more {
@@ -75,17 +75,17 @@ pub(super) async fn run(args: &ShowHistory, context: &Context) -> anyhow::Result
 }
 
 /// Returns the message that there is nothing to show, to undo or to forget.
-pub(super) fn no_change(key: &Key) -> String {
+pub(super) fn no_history_message(key: &Key) -> String {
     if key.is_empty() { "the history has no change".to_owned() } else { format!("the history has no change of {key}") }
 }
 
 /// Returns the history of a key, with all values.
-pub(super) async fn of_key(key: &Key, context: &Context) -> anyhow::Result<History> {
+pub(super) async fn fetch(key: &Key, context: &Context) -> anyhow::Result<History> {
     Ok(context.client.get(Path::history(key).flag("full", true)).await?)
 }
 
 /// Returns a table of changes. `last` is the name of the last column, and `cell` returns its content.
 fn table(changes: &[KeyChange], last: &str, cell: impl Fn(&KeyChange) -> String) -> String {
-    let row = |c: &KeyChange| output::row(&[&time(c.time), &c.index, &writer(&c.writer), &Word(c.kind), &cell(c)]);
+    let row = |c: &KeyChange| output::row(&[&time(c.time), &c.index, &writer(&c.writer), &ApiName(c.kind), &cell(c)]);
     output::table(&["TIME", "INDEX", "BY", "CHANGE", last], changes.iter().map(row))
 }

@@ -3,7 +3,7 @@
 use crate::{
     context::Context,
     exit::{Exit, usage},
-    file::shown,
+    file::display_name,
     import::kv::{Entries, Options, progress_file::ProgressFile, send_all},
     interrupt,
     keys::writes::batches,
@@ -60,7 +60,7 @@ pub(super) async fn run(import: &Import, context: &Context) -> anyhow::Result<Ex
         }
     };
     if length.is_none() && import.resume {
-        return Err(usage(format!("{} cannot be resumed: use a file", shown(&import.file))));
+        return Err(usage(format!("{} cannot be resumed: use a file", display_name(&import.file))));
     }
     // A stream can be read only once, so its import cannot be resumed.
     let mut state =
@@ -69,14 +69,14 @@ pub(super) async fn run(import: &Import, context: &Context) -> anyhow::Result<Ex
     let bar = context.output.progress(length);
     let entries = Entries::new(bar.wrap_read(source), skipped, import.prefix.clone());
     let batches = batches(entries, usize::try_from(import.batch).unwrap_or(usize::MAX));
-    let options = Options { in_flight: import.in_flight, retry: import.retry };
+    let options = Options { in_flight: import.in_flight, retry_timeout: import.retry };
     let sending = send_all(batches, skipped, &mut state, options, context);
     if length.is_none() {
         // Ctrl-C must keep its usual effect, because reading a stream may block.
         return finish(sending.await, None, skipped, context);
     }
     // Batches that an interrupt drops may or may not have been written. They are not confirmed, so --resume writes them again.
-    let result = interrupt::fails(Box::pin(sending)).await;
+    let result = interrupt::fail_on_ctrl_c(Box::pin(sending)).await;
     bar.finish_and_clear();
     finish(result, state, skipped, context)
 }
@@ -91,8 +91,8 @@ fn finish(
     let error = match result {
         Ok(total) => {
             state.map_or(Ok(()), ProgressFile::remove)?;
-            let answer = serde_json::json!({"imported": total - skipped, "skipped": skipped});
-            return context.output.result(&answer, || format!("{} keys imported", total - skipped));
+            let response = serde_json::json!({"imported": total - skipped, "skipped": skipped});
+            return context.output.result(&response, || format!("{} keys imported", total - skipped));
         }
         Err(e) => e,
     };

@@ -20,13 +20,13 @@ impl Key {
     }
 
     /// Returns an error if the key is empty.
-    pub(super) fn named(&self) -> anyhow::Result<&Self> {
+    pub(super) fn non_empty(&self) -> anyhow::Result<&Self> {
         if self.is_empty() { Err(usage("the key is empty")) } else { Ok(self) }
     }
 
     /// Returns the key that clients of Consul would use, because they clean paths before they send them. `None` if it is the same.
     pub(super) fn cleaned(&self) -> Option<Self> {
-        path::cleaned(&self.0).map(Self)
+        path::normalized(&self.0).map(Self)
     }
 
     /// Returns a suggestion for the message that this key does not exist.

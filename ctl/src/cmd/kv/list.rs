@@ -4,15 +4,15 @@
 //! such keys, so the entries are read if a list has replacement characters.
 
 use super::{
-    Consistency, found,
+    Consistency, get_optional,
     key::{Key, note_if_unusual},
 };
 use crate::{
     context::Context,
     exit::Exit,
     keys::{
-        display::for_reader,
-        entries::{Entry, Objects},
+        display::for_stdout,
+        entries::{Entry, ObjectReader},
     },
     path::Path,
 };
@@ -21,15 +21,15 @@ use konsul_api::text;
 use std::collections::BTreeSet;
 
 /// The parameters of a list.
-pub(super) struct Wanted<'a> {
+pub(super) struct ListQuery<'a> {
     pub(super) prefix: &'a Key,
     /// If set, each key is cut after the first separator behind the prefix.
     pub(super) separator: Option<&'a str>,
     pub(super) consistency: Consistency,
 }
 
-pub(super) async fn run(wanted: &Wanted<'_>, context: &Context) -> anyhow::Result<Exit> {
-    let path = wanted.consistency.of(Path::kv(wanted.prefix)).flag("keys", true);
+pub(super) async fn run(wanted: &ListQuery<'_>, context: &Context) -> anyhow::Result<Exit> {
+    let path = wanted.consistency.add_to(Path::kv(wanted.prefix)).flag("keys", true);
     let names: Vec<String> = context.client.list(path.with_some("separator", wanted.separator)).await?;
     if context.output.is_json() {
         context.output.json(&names)?;
@@ -40,17 +40,17 @@ pub(super) async fn run(wanted: &Wanted<'_>, context: &Context) -> anyhow::Resul
         return Ok(Exit::Done);
     }
     let lines: Vec<Vec<u8>> =
-        exact(names, wanted, context).await?.iter().map(|name| for_reader(name, text::escape_name)).collect();
+        exact_keys(names, wanted, context).await?.iter().map(|name| for_stdout(name, text::escape_name)).collect();
     context.output.line(lines.join(&b'\n'))?;
     Ok(Exit::Done)
 }
 
-fn is_doubtful(name: &str) -> bool {
+fn may_be_lossy(name: &str) -> bool {
     name.contains(char::REPLACEMENT_CHARACTER)
 }
 
 /// Returns the exact bytes of the names.
-async fn exact(names: Vec<String>, wanted: &Wanted<'_>, context: &Context) -> anyhow::Result<Vec<Vec<u8>>> {
+async fn exact_keys(names: Vec<String>, wanted: &ListQuery<'_>, context: &Context) -> anyhow::Result<Vec<Vec<u8>>> {
     // A name is exact up to its first replacement character.
     let certain = |name: &String| name.find(char::REPLACEMENT_CHARACTER).map(|end| name.as_bytes()[..end].to_vec());
     let common = |a: Vec<u8>, b: Vec<u8>| a.into_iter().zip(b).take_while(|(a, b)| a == b).map(|(a, _)| a).collect();
@@ -59,27 +59,27 @@ async fn exact(names: Vec<String>, wanted: &Wanted<'_>, context: &Context) -> an
     };
     let below = if below.len() < wanted.prefix.as_ref().len() { wanted.prefix.as_ref().to_vec() } else { below };
     let mut all = BTreeSet::new();
-    let path = wanted.consistency.of(Path::kv(&below)).flag("recurse", true);
-    let Some(mut answer) = found(context, &path, true).await? else {
+    let path = wanted.consistency.add_to(Path::kv(&below)).flag("recurse", true);
+    let Some(mut response) = get_optional(context, &path, true).await? else {
         return Ok(names.into_iter().map(String::into_bytes).collect());
     };
-    let mut objects = Objects::default();
-    while let Some(chunk) = answer.chunk().await? {
+    let mut objects = ObjectReader::default();
+    while let Some(chunk) = response.chunk().await? {
         objects.push(&chunk);
         while let Some(entry) = objects.next::<Entry<'_>>().context("read the server's response")? {
-            let name = cut(&entry.name().context("read the server's response")?, wanted);
-            if is_doubtful(&String::from_utf8_lossy(&name)) {
+            let name = cut_at_separator(&entry.name().context("read the server's response")?, wanted);
+            if may_be_lossy(&String::from_utf8_lossy(&name)) {
                 all.insert(name);
             }
         }
     }
     objects.end().context("the server's response is incomplete")?;
-    all.extend(names.into_iter().filter(|name| !is_doubtful(name)).map(String::into_bytes));
+    all.extend(names.into_iter().filter(|name| !may_be_lossy(name)).map(String::into_bytes));
     Ok(all.into_iter().collect())
 }
 
 /// Cuts a key as the server does.
-fn cut(key: &[u8], wanted: &Wanted<'_>) -> Vec<u8> {
+fn cut_at_separator(key: &[u8], wanted: &ListQuery<'_>) -> Vec<u8> {
     let separator = wanted.separator.unwrap_or_default().as_bytes();
     let from = wanted.prefix.as_ref().len().min(key.len());
     let found =

@@ -11,11 +11,11 @@ mod undoable;
 mod watch;
 
 use crate::{
-    client::{Answer, ApiRequest},
+    client::{ApiRequest, ApiResponse},
     context::Context,
     exit::{Exit, usage},
     file,
-    keys::display::{for_reader, shown},
+    keys::display::{for_stdout, table_value},
     output,
     path::Path,
 };
@@ -24,10 +24,10 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use key::{Key, note_if_unusual};
 use konsul_api::{kv::KvEntry, number::to_u64, text};
-use list::Wanted;
+use list::ListQuery;
 use serde::de::IgnoredAny;
 use std::io::{self, IsTerminal as _};
-use undoable::{Kind, Sent};
+use undoable::{Kind, WriteOutcome};
 
 /// `konsulctl kv …`.
 #[derive(Debug, clap::Subcommand)]
@@ -81,7 +81,7 @@ pub(crate) struct Consistency {
 }
 
 impl Consistency {
-    pub(crate) fn of(self, path: Path) -> Path {
+    pub(crate) fn add_to(self, path: Path) -> Path {
         path.flag("stale", self.stale).flag("consistent", self.consistent).flag("leader", self.leader)
     }
 }
@@ -178,7 +178,7 @@ pub(crate) async fn run(kv: Kv, context: &Context) -> anyhow::Result<Exit> {
         Kv::Put(put) => run_put(&put, context).await,
         Kv::Delete(delete) => run_delete(&delete, context).await,
         Kv::List { prefix, separator, consistency } => {
-            list::run(&Wanted { prefix: &prefix, separator: separator.as_deref(), consistency }, context).await
+            list::run(&ListQuery { prefix: &prefix, separator: separator.as_deref(), consistency }, context).await
         }
         Kv::Cas(cas) => run_cas(&cas, context).await,
         Kv::History(show) => history::run(&show, context).await,
@@ -194,52 +194,57 @@ async fn run_get(get: &Get, context: &Context) -> anyhow::Result<Exit> {
     let key = &get.key.clone().unwrap_or_default();
     let consistency = get.consistency;
     if get.keys {
-        return list::run(&Wanted { prefix: key, separator: get.separator.as_deref(), consistency }, context).await;
+        return list::run(&ListQuery { prefix: key, separator: get.separator.as_deref(), consistency }, context).await;
     }
     if get.recurse {
         return run_get_tree(key, consistency, context).await;
     }
-    let path = consistency.of(Path::kv(key.named()?));
+    let path = consistency.add_to(Path::kv(key.non_empty()?));
     if get.raw {
-        let Some(answer) = found(context, &path.flag("raw", true), true).await? else { bail!(missing(key)) };
-        context.output.raw(&answer.bytes().await?)?;
+        let Some(response) = get_optional(context, &path.flag("raw", true), true).await? else {
+            bail!(not_found_message(key))
+        };
+        context.output.raw(&response.bytes().await?)?;
         return Ok(Exit::Done);
     }
-    let Some(entry) = entry(context, path).await? else { bail!(missing(key)) };
+    let Some(entry) = entry(context, path).await? else { bail!(not_found_message(key)) };
     if context.output.is_json() {
         context.output.json(&entry)?;
     } else if get.detailed {
         context.output.line(detailed(&entry))?;
     } else {
-        context.output.line(for_reader(&entry.value, text::escape_text))?;
+        context.output.line(for_stdout(&entry.value, text::escape_text))?;
     }
     Ok(Exit::Done)
 }
 
-fn missing(key: &Key) -> String {
+fn not_found_message(key: &Key) -> String {
     format!("no such key: {key}{}", key.hint())
 }
 
 async fn run_get_tree(prefix: &Key, consistency: Consistency, context: &Context) -> anyhow::Result<Exit> {
-    let entries: Vec<KvEntry> = context.client.list(consistency.of(Path::kv(prefix)).flag("recurse", true)).await?;
+    let entries: Vec<KvEntry> = context.client.list(consistency.add_to(Path::kv(prefix)).flag("recurse", true)).await?;
     if entries.is_empty() {
         note_if_unusual(prefix, context);
     }
-    let row = |e: &KvEntry| output::row(&[&text::escape_name(e.name()), &e.modify_index, &e.flags, &shown(&e.value)]);
+    let row =
+        |e: &KvEntry| output::row(&[&text::escape_name(e.name()), &e.modify_index, &e.flags, &table_value(&e.value)]);
     context.output.result(&entries, || output::table(&["KEY", "INDEX", "FLAGS", "VALUE"], entries.iter().map(row)))
 }
 
 async fn run_put(put: &Put, context: &Context) -> anyhow::Result<Exit> {
-    let key = put.key.named()?;
+    let key = put.key.non_empty()?;
     let given = match &put.value {
         Some(given) => given.as_str(),
-        None => no_value(put, context).await?,
+        None => default_value(put, context).await?,
     };
-    expected(key, context).await?;
+    reject_likely_typo(key, context).await?;
     let path = Path::kv(key).with("flags", &put.flags.unwrap_or_default());
     let value = value(given)?;
     let request = |path| ApiRequest::put(path).bytes(value.clone());
-    if !undoable::send(Kind::Write, key, &format!("Replace the value of {key}"), request, path, context).await?.is_done
+    if !undoable::send(Kind::Write, key, &format!("Replace the value of {key}"), request, path, context)
+        .await?
+        .is_applied
     {
         bail!("{key} was not written");
     }
@@ -248,7 +253,7 @@ async fn run_put(put: &Put, context: &Context) -> anyhow::Result<Exit> {
 
 /// Returns the empty value, or an error if a user at a terminal probably forgot the value. In a script, a note reports the empty value:
 /// stdin is not read, because it may belong to another command.
-async fn no_value(put: &Put, context: &Context) -> anyhow::Result<&'static str> {
+async fn default_value(put: &Put, context: &Context) -> anyhow::Result<&'static str> {
     let key = &put.key;
     if !io::stdin().is_terminal() {
         context
@@ -267,7 +272,7 @@ async fn no_value(put: &Put, context: &Context) -> anyhow::Result<&'static str> 
 }
 
 /// Returns an error if the key does not exist and clients of Consul could not name it, because that is probably a typing error.
-async fn expected(key: &Key, context: &Context) -> anyhow::Result<()> {
+async fn reject_likely_typo(key: &Key, context: &Context) -> anyhow::Result<()> {
     if key.cleaned().is_some() && entry(context, Path::kv(key)).await?.is_none() {
         bail!("the key {key} does not exist, and clients of Consul cannot use such a name{}", key.hint());
     }
@@ -279,10 +284,10 @@ async fn run_delete(delete: &Delete, context: &Context) -> anyhow::Result<Exit> 
     if delete.all || delete.recurse {
         return run_delete_tree(key, delete, context).await;
     }
-    expected(key.named()?, context).await?;
+    reject_likely_typo(key.non_empty()?, context).await?;
     let path = Path::kv(key).with_some("cas", delete.cas);
-    if !send_deletion(Kind::Delete, key, &format!("Delete {key}"), path, delete, context).await?.is_done {
-        bail!("{key} was not deleted: {}", current(context, key).await?);
+    if !send_deletion(Kind::Delete, key, &format!("Delete {key}"), path, delete, context).await?.is_applied {
+        bail!("{key} was not deleted: {}", describe_index(context, key).await?);
     }
     forget_deleted(key, delete, context).await?;
     context.output.result(&true, || format!("deleted: {key}"))
@@ -296,9 +301,12 @@ async fn send_deletion(
     path: Path,
     delete: &Delete,
     context: &Context,
-) -> anyhow::Result<Sent> {
+) -> anyhow::Result<WriteOutcome> {
     if delete.forget {
-        return Ok(Sent { is_done: context.client.json(&ApiRequest::delete(path)).await?, is_kept: false });
+        return Ok(WriteOutcome {
+            is_applied: context.client.json(&ApiRequest::delete(path)).await?,
+            is_undoable: false,
+        });
     }
     undoable::send(kind, key, what, ApiRequest::delete, path, context).await
 }
@@ -329,13 +337,13 @@ async fn run_delete_tree(prefix: &Key, delete: &Delete, context: &Context) -> an
     let what = if all { format!("Delete {count}") } else { format!("Delete {count} under {prefix}") };
     let path = Path::kv(prefix).flag("recurse", true);
     let sent = send_deletion(Kind::DeleteTree, prefix, &what, path, delete, context).await?;
-    if !sent.is_done {
+    if !sent.is_applied {
         bail!("the keys under {prefix} were not deleted");
     }
     forget_deleted(prefix, delete, context).await?;
     if keys.is_empty() {
         note_if_unusual(prefix, context);
-    } else if sent.is_kept {
+    } else if sent.is_undoable {
         context.output.note(&format!("to restore them, run `konsulctl kv undo '{prefix}' --recurse`"));
     }
     context
@@ -344,18 +352,18 @@ async fn run_delete_tree(prefix: &Key, delete: &Delete, context: &Context) -> an
 }
 
 async fn run_cas(cas: &Cas, context: &Context) -> anyhow::Result<Exit> {
-    let key = cas.key.named()?;
-    expected(key, context).await?;
+    let key = cas.key.non_empty()?;
+    reject_likely_typo(key, context).await?;
     let path = Path::kv(key).with("flags", &cas.flags).with("cas", &cas.index);
     let written: bool = context.client.json(&ApiRequest::put(path).bytes(value(&cas.value)?)).await?;
     if !written {
-        bail!("{key} was not written: {}", current(context, key).await?);
+        bail!("{key} was not written: {}", describe_index(context, key).await?);
     }
     context.output.result(&true, || format!("written: {key}"))
 }
 
 /// Describes the current index of a key, after a conditional change has failed.
-async fn current(context: &Context, key: &Key) -> anyhow::Result<String> {
+async fn describe_index(context: &Context, key: &Key) -> anyhow::Result<String> {
     Ok(match entry(context, Path::kv(key)).await? {
         Some(entry) => format!("its current index is {}", entry.modify_index),
         None => "it does not exist".to_owned(),
@@ -367,10 +375,10 @@ async fn entry(context: &Context, path: Path) -> anyhow::Result<Option<KvEntry>>
 }
 
 /// Returns the response, or `None` if nothing was found. With `partial`, it may omit entries that the client's token may not read.
-async fn found<'a>(context: &'a Context, path: &Path, partial: bool) -> anyhow::Result<Option<Answer<'a>>> {
-    let answer = context.client.ask_or(&ApiRequest::get(path.clone()), StatusCode::NOT_FOUND).await?;
-    let answer = if partial { answer } else { answer.whole()? };
-    Ok(Some(answer).filter(|answer| answer.status != StatusCode::NOT_FOUND))
+async fn get_optional<'a>(context: &'a Context, path: &Path, partial: bool) -> anyhow::Result<Option<ApiResponse<'a>>> {
+    let response = context.client.send_accepting(&ApiRequest::get(path.clone()), StatusCode::NOT_FOUND).await?;
+    let response = if partial { response } else { response.require_unfiltered()? };
+    Ok(Some(response).filter(|response| response.status != StatusCode::NOT_FOUND))
 }
 
 /// Reads a value in the notation of the command line.

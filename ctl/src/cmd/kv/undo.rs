@@ -4,7 +4,7 @@
 
 use super::{
     entry,
-    history::{no_change, of_key},
+    history::{fetch, no_history_message},
     key::Key,
 };
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
     exit::Exit,
     keys::{
         display::{time, writer},
-        writes::{WRITTEN_MAX, Write, batches, send},
+        writes::{BATCH_WRITES_MAX, Write, batches, send},
     },
     output::counted,
     path::Path,
@@ -32,9 +32,9 @@ use std::{collections::HashSet, time::Duration};
 /// The audit has its row of a deletion within this time.
 const AUDIT_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The parts of one large deletion follow each other within this time.
-const PARTS_APART_MAX: Duration = Duration::from_secs(60);
+const PART_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Changes in one response of the server.
-const PAGE: &str = "1000";
+const PAGE_SIZE: &str = "1000";
 
 /// `konsulctl kv undo`.
 #[derive(Debug, clap::Args)]
@@ -60,26 +60,26 @@ pub(super) async fn run(undo: &Undo, context: &Context) -> anyhow::Result<Exit> 
     if undo.recurse { undo_deletion(undo, context).await } else { undo_change(undo, context).await }
 }
 
-fn is_confirmed(undo: &Undo, question: &str, context: &Context) -> anyhow::Result<bool> {
-    Ok(undo.yes || prompt::is_confirmed(question, "use --yes to confirm the change", context.output)?)
+fn is_confirmed(undo: &Undo, prompt: &str, context: &Context) -> anyhow::Result<bool> {
+    Ok(undo.yes || prompt::is_confirmed(prompt, "use --yes to confirm the change", context.output)?)
 }
 
 async fn undo_change(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
-    let key = undo.key.named()?;
+    let key = undo.key.non_empty()?;
     // Read before the history, so that a change in between makes the write fail.
     let now = entry(context, Path::kv(key)).await?;
-    let history = of_key(key, context).await?;
+    let history = fetch(key, context).await?;
     let change = change_to_undo(undo, now.as_ref(), &history)?;
     let Some((old, value)) = change.old.as_ref().and_then(|old| Some((old, old.value.as_ref()?))) else {
-        bail!(nothing_to_put_back(undo, now.as_ref(), change));
+        bail!(explain_no_old_value(undo, now.as_ref(), change));
     };
-    if has(now.as_ref(), old) {
+    if has_value(now.as_ref(), old) {
         bail!("{key} already has its old value");
     }
     for line in difference(now.as_ref().map(|now| now.value.as_slice()), value) {
         context.output.note(&line);
     }
-    if !is_confirmed(undo, &format!("Restore the value that {key} had before {}?", described(change)), context)? {
+    if !is_confirmed(undo, &format!("Restore the value that {key} had before {}?", describe(change)), context)? {
         bail!("{key} was not changed");
     }
     let index = Some(now.map_or(0, |now| now.modify_index));
@@ -95,11 +95,15 @@ async fn undo_change(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
 fn change_to_undo<'h>(undo: &Undo, now: Option<&KvEntry>, history: &'h History) -> anyhow::Result<&'h KeyChange> {
     let (key, changes) = (&undo.key, &history.changes);
     let Some(last) = changes.first() else {
-        bail!("{}{}", no_change(key), history.why_not.as_ref().map(|why| format!(": {why}")).unwrap_or_default());
+        bail!(
+            "{}{}",
+            no_history_message(key),
+            history.why_not.as_ref().map(|why| format!(": {why}")).unwrap_or_default()
+        );
     };
     if let Some(index) = undo.to {
         let found = changes.iter().find(|change| change.index == index);
-        return found.with_context(|| format!("{} with the index {index}", no_change(key)));
+        return found.with_context(|| format!("{} with the index {index}", no_history_message(key)));
     }
     let others = format!("`konsulctl kv history {key}` shows older values, and --to INDEX restores one");
     if now.is_none() && last.kind != ChangeKind::Deleted {
@@ -109,29 +113,29 @@ fn change_to_undo<'h>(undo: &Undo, now: Option<&KvEntry>, history: &'h History) 
         );
     }
     let before = changes.get(1).and_then(|change| change.old.as_ref());
-    if before.is_some_and(|before| has(now, before)) {
-        bail!("{} has already restored an older value of {key}; {others}", described(last));
+    if before.is_some_and(|before| has_value(now, before)) {
+        bail!("{} has already restored an older value of {key}; {others}", describe(last));
     }
     Ok(last)
 }
 
 /// Returns whether the key has this value and these flags.
-fn has(now: Option<&KvEntry>, old: &OldValue) -> bool {
+fn has_value(now: Option<&KvEntry>, old: &OldValue) -> bool {
     now.is_some_and(|now| now.flags == old.flags && old.value.as_ref() == Some(&now.value))
 }
 
 /// Names a change in a sentence.
-fn described(change: &KeyChange) -> String {
+fn describe(change: &KeyChange) -> String {
     format!("the change of {} ({})", time(change.time), writer(&change.writer))
 }
 
 /// Explains why there is no value from before a change.
-fn nothing_to_put_back(undo: &Undo, now: Option<&KvEntry>, change: &KeyChange) -> String {
+fn explain_no_old_value(undo: &Undo, now: Option<&KvEntry>, change: &KeyChange) -> String {
     let key = &undo.key;
     if change.kind != ChangeKind::Created {
         let is_restore = change.writer.kind == WriterKind::Restore;
         let advice = if is_restore { "; `konsulctl snapshot rollback` undoes the restore" } else { "" };
-        return format!("the value of {key} before {} was not kept{advice}", described(change));
+        return format!("the value of {key} before {} was not kept{advice}", describe(change));
     }
     let mut why = format!("{key} had no older value");
     // The first of several writes gives the change its index.
@@ -149,7 +153,7 @@ async fn undo_deletion(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
     let Some(last) = last_deletion(prefix, context).await? else {
         bail!("the history has no deletion under '{prefix}'; an archive may have the keys: `konsulctl snapshot get`");
     };
-    if let Some(newer) = unkept_deletion(&last, prefix, context).await {
+    if let Some(newer) = irreversible_deletion(&last, prefix, context).await {
         let AuditRow { time, who, what, .. } = &newer;
         let text = format!(
             "the history did not keep the newest deletion ({time}, {who}: {what}); an archive may have the keys: \
@@ -160,15 +164,15 @@ async fn undo_deletion(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
         }
         context.output.note(&text);
     }
-    let deleted = deleted_with(&last, prefix, context).await?;
+    let deleted = keys_of_deletion(&last, prefix, context).await?;
     let keys = |count: usize| counted(to_u64(count), "key");
     let count = keys(deleted.len());
-    if !is_confirmed(undo, &format!("Restore {count} under '{prefix}', deleted by {}?", described(&last)), context)? {
+    if !is_confirmed(undo, &format!("Restore {count} under '{prefix}', deleted by {}?", describe(&last)), context)? {
         bail!("nothing was changed");
     }
-    let _busy = context.output.busy(format!("restoring {count}"));
+    let _busy = context.output.spinner(format!("restoring {count}"));
     let mut written = 0;
-    for batch in batches(deleted.iter().map(|change| Ok(creation(change))), WRITTEN_MAX) {
+    for batch in batches(deleted.iter().map(|change| Ok(restoring_write(change))), BATCH_WRITES_MAX) {
         written += send(batch?, false, context).await?;
     }
     if written == 0 {
@@ -181,7 +185,7 @@ async fn undo_deletion(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
     context.output.result(&serde_json::json!({ "written": written, "more": has_more }), || {
         let more =
             if has_more { ". That client deleted more keys just before: repeat this command for them" } else { "" };
-        format!("restored {}, deleted by {}{more}", keys(written), described(&last))
+        format!("restored {}, deleted by {}{more}", keys(written), describe(&last))
     })
 }
 
@@ -189,7 +193,7 @@ async fn undo_deletion(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
 async fn has_earlier_part(undone: &KeyChange, prefix: &Key, context: &Context) -> bool {
     let Ok(Some(earlier)) = last_deletion(prefix, context).await else { return false };
     let apart_ms = undone.time.zip(earlier.time).map(|(undone, earlier)| undone.saturating_sub(earlier));
-    earlier.writer == undone.writer && apart_ms.is_some_and(|apart_ms| apart_ms < millis(PARTS_APART_MAX))
+    earlier.writer == undone.writer && apart_ms.is_some_and(|apart_ms| apart_ms < millis(PART_INTERVAL_MAX))
 }
 
 /// Returns the changes under a prefix before this index and key, newest first. After the last one, the response is empty.
@@ -199,7 +203,7 @@ async fn page(
     full: bool,
     context: &Context,
 ) -> anyhow::Result<Vec<KeyChange>> {
-    let mut path = Path::history(prefix).flag("recurse", true).flag("full", full).with("limit", PAGE);
+    let mut path = Path::history(prefix).flag("recurse", true).flag("full", full).with("limit", PAGE_SIZE);
     if let Some((index, key)) = before {
         path = path.with("before", &index).with_bytes("before_key", key);
     }
@@ -231,7 +235,7 @@ async fn last_deletion(prefix: &Key, context: &Context) -> anyhow::Result<Option
 
 /// Returns a newer deletion of keys under the prefix, from the audit, if the client may read that. The history would have it if it had kept
 /// the values.
-async fn unkept_deletion(last: &KeyChange, prefix: &Key, context: &Context) -> Option<AuditRow> {
+async fn irreversible_deletion(last: &KeyChange, prefix: &Key, context: &Context) -> Option<AuditRow> {
     let path = Path::new("/v1/cluster/audit").with("after", &format!("{}.0", last.index)).with("limit", "10000");
     let rows: Vec<AuditRow> = context.client.get(path).await.ok()?;
     let own_until = rfc3339(last.time? + millis(AUDIT_DELAY_MAX));
@@ -244,7 +248,7 @@ async fn unkept_deletion(last: &KeyChange, prefix: &Key, context: &Context) -> O
 }
 
 /// Returns every key that was deleted together with this one, with its value.
-async fn deleted_with(deletion: &KeyChange, prefix: &Key, context: &Context) -> anyhow::Result<Vec<KeyChange>> {
+async fn keys_of_deletion(deletion: &KeyChange, prefix: &Key, context: &Context) -> anyhow::Result<Vec<KeyChange>> {
     let mut deleted = Vec::new();
     let mut changes = page(prefix, Some((deletion.index + 1, b"".as_slice())), true, context).await?;
     while let Some(last) = changes.last().cloned() {
@@ -262,7 +266,7 @@ async fn deleted_with(deletion: &KeyChange, prefix: &Key, context: &Context) -> 
 }
 
 /// Returns the write that creates a deleted key again.
-fn creation(change: &KeyChange) -> Write {
+fn restoring_write(change: &KeyChange) -> Write {
     let old = change.old.as_ref();
     let value = old.and_then(|old| old.value.clone()).unwrap_or_default();
     Write { key: change.name().to_vec(), value: Some((value, old.map_or(0, |old| old.flags))), index: Some(0) }

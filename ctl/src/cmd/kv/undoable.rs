@@ -4,7 +4,7 @@ use super::{forget::history, key::Key};
 use crate::{
     client::{ApiRequest, ClientError},
     context::Context,
-    keys::writes::reason,
+    keys::writes::no_undo_reason,
     path::Path,
     prompt,
 };
@@ -24,11 +24,11 @@ pub(super) enum Kind {
 
 /// The response to a change.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Sent {
+pub(super) struct WriteOutcome {
     /// Whether the change was made. A condition may not have held.
-    pub(super) is_done: bool,
+    pub(super) is_applied: bool,
     /// Whether the history is known to have all old values.
-    pub(super) is_kept: bool,
+    pub(super) is_undoable: bool,
 }
 
 /// Sends a change of a key or a tree. If it would end values for good, a user at a terminal is asked first, and in
@@ -40,14 +40,14 @@ pub(super) async fn send(
     request: impl Fn(Path) -> ApiRequest,
     path: Path,
     context: &Context,
-) -> anyhow::Result<Sent> {
+) -> anyhow::Result<WriteOutcome> {
     let can_ask = prompt::is_possible(context.output);
     // Programs write some keys all the time. The history keeps their old values within its bounds.
     if !can_ask && kind != Kind::DeleteTree {
-        return Ok(Sent { is_done: context.client.json(&request(path)).await?, is_kept: false });
+        return Ok(WriteOutcome { is_applied: context.client.json(&request(path)).await?, is_undoable: false });
     }
     let error = match context.client.json(&request(path.clone().flag("undoable", true))).await {
-        Ok(is_done) => return Ok(Sent { is_done, is_kept: true }),
+        Ok(is_applied) => return Ok(WriteOutcome { is_applied, is_undoable: true }),
         Err(error) => error,
     };
     let Some(why) = refusal(&error) else { return Err(error.into()) };
@@ -58,12 +58,12 @@ pub(super) async fn send(
             bail!("nothing was changed; to save keys in a file first, use `konsulctl kv export`");
         }
     }
-    Ok(Sent { is_done: context.client.json(&request(path)).await?, is_kept: false })
+    Ok(WriteOutcome { is_applied: context.client.json(&request(path)).await?, is_undoable: false })
 }
 
 /// Returns the reason why the history cannot keep the old values; `None`: the request failed for another reason.
 fn refusal(error: &ClientError) -> Option<&str> {
     let ClientError::Status { status: StatusCode::CONFLICT, text, .. } = error else { return None };
-    reason(text)
+    no_undo_reason(text)
         .or_else(|| text.contains(NO_HISTORY).then_some("the history of keys begins with the next cluster version"))
 }

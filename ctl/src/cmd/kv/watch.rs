@@ -11,10 +11,10 @@ use crate::{
     client::is_transient,
     context::Context,
     exit::Exit,
-    feed::{self, PAUSE_MIN, WAIT, decoded},
+    feed::{self, BLOCKING_WAIT, RETRY_DELAY_MIN, decoded},
     interrupt,
-    keys::display::{for_reader, shown},
-    output::Word,
+    keys::display::{for_stdout, table_value},
+    output::ApiName,
     path::Path,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -70,28 +70,28 @@ struct Line<'a> {
 }
 
 pub(super) async fn run(watch: &Watch, context: &Context) -> anyhow::Result<Exit> {
-    interrupt::ends(Box::pin(follow(watch, context))).await
+    interrupt::succeed_on_ctrl_c(Box::pin(follow(watch, context))).await
 }
 
 async fn follow(watch: &Watch, context: &Context) -> anyhow::Result<Exit> {
     let mut seen: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
     let mut index = None;
-    let mut pause = PAUSE_MIN;
+    let mut pause = RETRY_DELAY_MIN;
     loop {
-        let (entries, next) = match look(watch, context, index.unwrap_or(0)).await {
+        let (entries, next) = match poll_entries(watch, context, index.unwrap_or(0)).await {
             Ok(found) => found,
             Err(e) if index.is_none() || !is_transient(&e) => return Err(e),
             Err(e) => {
-                feed::rest(&mut pause, &e.context("watch"), context).await;
+                feed::back_off(&mut pause, &e.context("watch"), context).await;
                 continue;
             }
         };
-        pause = PAUSE_MIN;
+        pause = RETRY_DELAY_MIN;
         let is_first = index.is_none();
         if is_first && entries.is_empty() {
             watch.key.iter().chain(&watch.prefix).for_each(|key| note_if_unusual(key, context));
         }
-        let changed = tell(&mut seen, &entries, is_first, context)?;
+        let changed = print_changes(&mut seen, &entries, is_first, context)?;
         if watch.once && changed && !is_first {
             return Ok(Exit::Done);
         }
@@ -101,18 +101,19 @@ async fn follow(watch: &Watch, context: &Context) -> anyhow::Result<Exit> {
 }
 
 /// Returns the current entries, as soon as the index has passed `after`.
-async fn look(watch: &Watch, context: &Context, after: u64) -> anyhow::Result<(Vec<KvEntry>, u64)> {
+async fn poll_entries(watch: &Watch, context: &Context, after: u64) -> anyhow::Result<(Vec<KvEntry>, u64)> {
     let path = match (&watch.key, &watch.prefix) {
         (Some(key), _) => Path::kv(key),
         (None, prefix) => Path::kv(prefix.as_ref().map_or(&b""[..], AsRef::as_ref)).flag("recurse", true),
     };
     // If the token loses a permission during the watch, the missing keys would look deleted.
-    let (body, index) = feed::ask(&watch.consistency.of(path), after, WAIT, !watch.partial, context).await?;
+    let (body, index) =
+        feed::blocking_query(&watch.consistency.add_to(path), after, BLOCKING_WAIT, !watch.partial, context).await?;
     Ok((decoded(&body)?, index))
 }
 
 /// Prints the difference to the previous state, and returns whether there was one.
-fn tell(
+fn print_changes(
     seen: &mut BTreeMap<Vec<u8>, u64>,
     entries: &[KvEntry],
     is_first: bool,
@@ -141,7 +142,7 @@ fn print(event: Event, key: &[u8], entry: Option<&KvEntry>, context: &Context) -
         let line = Line { event, key: String::from_utf8_lossy(key), key_base64, value, flags, index };
         return context.output.json_line(&line);
     }
-    let word = format!("{} ", Word(event));
-    let rest = entry.map_or_else(String::new, |entry| format!(" {} {}", entry.modify_index, shown(&entry.value)));
-    context.output.line([word.as_bytes(), &for_reader(key, text::escape_name), rest.as_bytes()].concat())
+    let word = format!("{} ", ApiName(event));
+    let rest = entry.map_or_else(String::new, |entry| format!(" {} {}", entry.modify_index, table_value(&entry.value)));
+    context.output.line([word.as_bytes(), &for_stdout(key, text::escape_name), rest.as_bytes()].concat())
 }

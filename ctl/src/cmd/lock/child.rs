@@ -1,7 +1,7 @@
 //! The command that runs while the lock is held.
 
 use crate::{
-    child::{Child, Ended},
+    child::{Child, ChildOutcome},
     exit::code_of,
 };
 use anyhow::Context as _;
@@ -16,16 +16,16 @@ use tokio::{
 };
 
 /// Time between SIGTERM and SIGKILL. It is shorter than the minimum TTL, so no other client can get the lock before the command has ended.
-const GRACE: Duration = Duration::from_secs(8);
+const GRACE_PERIOD: Duration = Duration::from_secs(8);
 /// Interval between checks for remaining processes of the command.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs the command to its end. Stops it when `lost` completes.
 pub(super) async fn run(
     command: &[OsString],
     environment: impl IntoIterator<Item = (&'static str, String)>,
     lost: impl Future<Output = ()>,
-) -> anyhow::Result<Ended> {
+) -> anyhow::Result<ChildOutcome> {
     let passed_on = [
         (SignalKind::terminate(), Signal::TERM),
         (SignalKind::hangup(), Signal::HUP),
@@ -55,15 +55,15 @@ pub(super) async fn run(
     let mut is_killed = false;
     let status = loop {
         tokio::select! {
-            status = child.ended() => break status?,
-            passed = next(&mut passed_on) => {
+            status = child.wait() => break status?,
+            passed = next_signal(&mut passed_on) => {
                 if has_group || !matches!(passed, Signal::INT | Signal::QUIT) {
                     send(passed);
                 }
             }
             () = &mut lost, if kill_at.is_none() => {
                 send(Signal::TERM);
-                kill_at = Some(Instant::now() + GRACE);
+                kill_at = Some(Instant::now() + GRACE_PERIOD);
             }
             () = sleep_until(kill_at.unwrap_or_else(Instant::now)), if kill_at.is_some() && !is_killed => {
                 send(Signal::KILL);
@@ -71,19 +71,19 @@ pub(super) async fn run(
             }
         }
     };
-    let Some(kill_at) = kill_at else { return Ok(Ended::With(code_of(status))) };
+    let Some(kill_at) = kill_at else { return Ok(ChildOutcome::Exited(code_of(status))) };
     // Processes that the command started may continue without it. They get the same time to end.
     if has_group {
         while test_kill_process_group(pid).is_ok() && Instant::now() < kill_at {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         send(Signal::KILL);
     }
-    Ok(Ended::Stopped)
+    Ok(ChildOutcome::Stopped)
 }
 
 /// Returns the next signal that this process has to forward to the command.
-async fn next(signals: &mut [(Signals, Signal)]) -> Signal {
+async fn next_signal(signals: &mut [(Signals, Signal)]) -> Signal {
     let each = signals.iter_mut().map(|(signals, passed)| {
         Box::pin(async move {
             signals.recv().await;

@@ -7,14 +7,14 @@ mod child;
 mod session;
 
 use crate::{
-    child::Ended,
+    child::ChildOutcome,
     context::Context,
     duration,
-    exit::{Exit, Stopped, unmet, usage},
-    interrupt::Stop,
+    exit::{Exit, ExitError, unmet, usage},
+    interrupt::StopSignals,
 };
 use anyhow::bail;
-use session::{Session, Taken};
+use session::{AcquiredLock, Session};
 use std::{ffi::OsString, time::Duration};
 
 /// The shortest TTL that every server accepts. It leaves the command time to end before the lock is free.
@@ -53,7 +53,7 @@ pub(crate) struct Lock {
     name: Option<String>,
     /// Give up if the lock is not free within this time [default: wait]
     #[arg(long = "try", value_name = "DURATION", value_parser = duration::parse)]
-    patience: Option<Duration>,
+    acquire_timeout: Option<Duration>,
     /// Number of holders at a time, each with its own key below KEY; all have to use the same number
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     limit: u32,
@@ -92,27 +92,32 @@ pub(crate) async fn run(args: &Lock, context: &Context) -> anyhow::Result<Exit> 
 }
 
 async fn hold(args: &Lock, session: &Session<'_>, context: &Context) -> anyhow::Result<Exit> {
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignals::listen()?;
     let slots = args.slots();
     let taken = tokio::select! {
-        why = session.keep() => bail!("while waiting for the lock: {why}"),
-        taken = session.take(&slots, args.patience) => taken?,
-        () = stop.asked() => return Ok(Exit::Interrupted),
+        why = session.keep_alive() => bail!("while waiting for the lock: {why}"),
+        taken = session.acquire(&slots, args.acquire_timeout) => taken?,
+        () = stop.recv() => return Ok(Exit::Interrupted),
     };
     let Some(taken) = taken else {
         return Err(unmet(format!(
             "{} is locked{}; the command was not run",
             args.key,
-            session.owner(&slots[0]).await
+            session.describe_holder(&slots[0]).await
         )));
     };
     let ended = run_command(args, session, &taken, context).await;
     // This happens before the session ends, because a released lock is free at once, without a lock delay.
-    session.give_back(&taken).await;
+    session.release(&taken).await;
     ended
 }
 
-async fn run_command(args: &Lock, session: &Session<'_>, taken: &Taken, context: &Context) -> anyhow::Result<Exit> {
+async fn run_command(
+    args: &Lock,
+    session: &Session<'_>,
+    taken: &AcquiredLock,
+    context: &Context,
+) -> anyhow::Result<Exit> {
     let environment = [
         ("KONSUL_LOCK_INDEX", taken.lock_index.to_string()),
         ("KONSUL_LOCK_KEY", taken.key.clone()),
@@ -120,16 +125,16 @@ async fn run_command(args: &Lock, session: &Session<'_>, taken: &Taken, context:
     ];
     let lost = async {
         let why = tokio::select! {
-            why = session.keep() => why,
-            why = session.until_taken_away(taken) => why,
+            why = session.keep_alive() => why,
+            why = session.wait_until_lost(taken) => why,
         };
         context.output.note(&format!("the lock on {} is lost: {why}; the command is stopped", taken.key));
     };
     Ok(match child::run(&args.command, environment, lost).await? {
-        Ended::With(code) => Exit::OfCommand(code),
-        Ended::Stopped => {
+        ChildOutcome::Exited(code) => Exit::ChildCode(code),
+        ChildOutcome::Stopped => {
             let text = format!("the lock on {} was lost, and the command was stopped", taken.key);
-            return Err(Stopped::because(Exit::Partial, text));
+            return Err(ExitError::with_code(Exit::Partial, text));
         }
     })
 }

@@ -22,24 +22,24 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 /// Consul's own clients mark locks with these flags, and refuse to lock keys with other flags.
 const FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 /// Pause between two attempts.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Timeout of one blocking query.
-const WAIT: Duration = Duration::from_secs(60);
+const BLOCKING_WAIT: Duration = Duration::from_secs(60);
 /// Interval between attempts during a lock delay, because the end of the delay wakes no blocking query.
-const DELAYED: Duration = Duration::from_secs(1);
+const LOCK_DELAY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that the command waits for an election, if the cluster has not answered about the lock yet.
-const ELECTION: Duration = Duration::from_secs(30);
+const ELECTION_WAIT: Duration = Duration::from_secs(30);
 /// Timeout of the cleanup at the end. If it fails, the server cleans up when the session expires.
-const TIDY: Duration = Duration::from_secs(5);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A lock that this session has acquired.
-pub(super) struct Taken {
+pub(super) struct AcquiredLock {
     pub(super) key: String,
     pub(super) lock_index: u64,
 }
 
 enum AttemptResult {
-    Taken(Taken),
+    Acquired(AcquiredLock),
     Held,
     /// The last holder ended a moment ago, and the lock delay has not passed.
     Delayed,
@@ -70,17 +70,17 @@ impl<'c> Session<'c> {
             // If the response is lost, the session that was created expires by itself.
             match context.client.json::<SessionCreated>(&request).await.context("create a session") {
                 Ok(created) => break (sent, created),
-                Err(error) if is_election(&error, begun) => sleep(PAUSE).await,
+                Err(error) if is_election(&error, begun) => sleep(RETRY_DELAY).await,
                 Err(error) => return Err(error),
             }
         };
         let holder = format!("{}, process {}", host_name(), std::process::id());
-        let renewer = context.client.with(context.client.servers().to_vec(), ttl / 4);
+        let renewer = context.client.with_servers(context.client.servers().to_vec(), ttl / 4);
         Ok(Self { id: created.id, ttl, holder, renewed: Cell::new(sent), context, renewer })
     }
 
     /// Renews the session in time. Returns when the session is lost, with the reason.
-    pub(super) async fn keep(&self) -> String {
+    pub(super) async fn keep_alive(&self) -> String {
         loop {
             sleep_until(self.renewed.get() + self.ttl / 3).await;
             let (sent, lost_at) = (Instant::now(), self.renewed.get() + self.ttl);
@@ -94,18 +94,22 @@ impl<'c> Session<'c> {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "no response".to_owned(),
             };
-            if Instant::now() + PAUSE >= lost_at {
+            if Instant::now() + RETRY_DELAY >= lost_at {
                 return format!("its session could not be renewed for {:?}: {failed}", self.ttl);
             }
             self.renewer.skip_server();
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Locks one of these keys. Returns `None` if none became free in time.
-    pub(super) async fn take(&self, slots: &[String], patience: Option<Duration>) -> anyhow::Result<Option<Taken>> {
+    pub(super) async fn acquire(
+        &self,
+        slots: &[String],
+        timeout: Option<Duration>,
+    ) -> anyhow::Result<Option<AcquiredLock>> {
         let begun = Instant::now();
-        let end = patience.map(|patience| begun + patience);
+        let end = timeout.map(|timeout| begun + timeout);
         let mut has_waited = false;
         loop {
             // The index is read first, so that any later change wakes the query below.
@@ -118,13 +122,13 @@ impl<'c> Session<'c> {
                 Err(error) => Err(error),
             };
             let is_delayed = match tried {
-                Ok(AttemptResult::Taken(taken)) => return Ok(Some(taken)),
+                Ok(AttemptResult::Acquired(taken)) => return Ok(Some(taken)),
                 Ok(AttemptResult::Held) => false,
                 Ok(AttemptResult::Delayed) => true,
                 Err(error) if has_waited && is_transient(&error) => true,
                 // It is not known yet whether the lock is free.
                 Err(error) if is_election(&error, begun) => {
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -137,7 +141,8 @@ impl<'c> Session<'c> {
                 self.context.output.waiting(&format!("waiting for the lock on {}", slots[0]));
                 has_waited = true;
             }
-            let pause = if is_delayed { DELAYED } else { WAIT }.min(left.unwrap_or(WAIT));
+            let pause =
+                if is_delayed { LOCK_DELAY_POLL_INTERVAL } else { BLOCKING_WAIT }.min(left.unwrap_or(BLOCKING_WAIT));
             match seen {
                 Some(seen) if !is_delayed => drop(self.index(slots, seen, pause).await),
                 _ => sleep(pause).await,
@@ -152,7 +157,7 @@ impl<'c> Session<'c> {
             [first, ..] => Path::kv(first.trim_end_matches('1')).flag("keys", true),
             [] => bail!("there is nothing to lock"),
         };
-        Ok(feed::ask(&path, after, wait, false, self.context).await?.1)
+        Ok(feed::blocking_query(&path, after, wait, false, self.context).await?.1)
     }
 
     async fn try_all(&self, slots: &[String]) -> anyhow::Result<AttemptResult> {
@@ -161,7 +166,7 @@ impl<'c> Session<'c> {
         let first = usize::try_from(std::process::id()).unwrap_or(0) % slots.len();
         for slot in slots[first..].iter().chain(&slots[..first]) {
             match self.try_one(slot).await? {
-                AttemptResult::Taken(taken) => return Ok(AttemptResult::Taken(taken)),
+                AttemptResult::Acquired(taken) => return Ok(AttemptResult::Acquired(taken)),
                 AttemptResult::Delayed => tried = AttemptResult::Delayed,
                 AttemptResult::Held => {}
             }
@@ -170,7 +175,7 @@ impl<'c> Session<'c> {
     }
 
     /// Returns an error if the key holds data. A lock overwrites the value with its holder, so a key that was never locked must be empty.
-    async fn refuse_data(&self, key: &str) -> anyhow::Result<()> {
+    async fn ensure_no_data(&self, key: &str) -> anyhow::Result<()> {
         let entries: Vec<KvEntry> = self.context.client.list(Path::kv(key)).await?;
         let is_data = |entry: &KvEntry| entry.lock_index == 0 && entry.flags != FLAGS && !entry.value.is_empty();
         if entries.iter().any(is_data) {
@@ -181,7 +186,7 @@ impl<'c> Session<'c> {
 
     /// Tries to lock a key. Uses a transaction, because its response contains the lock index of exactly this lock.
     async fn try_one(&self, key: &str) -> anyhow::Result<AttemptResult> {
-        self.refuse_data(key).await?;
+        self.ensure_no_data(key).await?;
         let op = KvOp {
             verb: "lock".to_owned(),
             key: key.to_owned(),
@@ -191,11 +196,12 @@ impl<'c> Session<'c> {
             session: self.id.clone(),
         };
         let request = ApiRequest::put("/v1/txn").json(&[TxnOp { kv: op }])?;
-        let answer: TxnResponse = self.context.client.ask_or(&request, StatusCode::CONFLICT).await?.json().await?;
-        if let Some(locked) = answer.results.unwrap_or_default().into_iter().next() {
-            return Ok(AttemptResult::Taken(Taken { key: key.to_owned(), lock_index: locked.kv.lock_index }));
+        let response: TxnResponse =
+            self.context.client.send_accepting(&request, StatusCode::CONFLICT).await?.json().await?;
+        if let Some(locked) = response.results.unwrap_or_default().into_iter().next() {
+            return Ok(AttemptResult::Acquired(AcquiredLock { key: key.to_owned(), lock_index: locked.kv.lock_index }));
         }
-        let why = answer.errors.unwrap_or_default().into_iter().next().map(|error| error.what).unwrap_or_default();
+        let why = response.errors.unwrap_or_default().into_iter().next().map(|error| error.what).unwrap_or_default();
         match why.as_str() {
             why if why.ends_with("lock is already held") => Ok(AttemptResult::Held),
             why if why.ends_with("due to lock delay") => Ok(AttemptResult::Delayed),
@@ -204,8 +210,8 @@ impl<'c> Session<'c> {
     }
 
     /// Waits until another client takes the key from the session, and returns the reason. The end of the session itself is detected by
-    /// `keep`.
-    pub(super) async fn until_taken_away(&self, taken: &Taken) -> String {
+    /// `keep_alive`.
+    pub(super) async fn wait_until_lost(&self, taken: &AcquiredLock) -> String {
         let mut index = 0;
         loop {
             match self.holder_of(&taken.key, index).await {
@@ -213,7 +219,7 @@ impl<'c> Session<'c> {
                 Ok((_, Some(other))) => return format!("session {other} holds it now"),
                 Ok((_, None)) => return "its key was released or deleted".to_owned(),
                 // Only the renewal detects whether the session still exists.
-                Err(_) => sleep(PAUSE).await,
+                Err(_) => sleep(RETRY_DELAY).await,
             }
         }
     }
@@ -221,13 +227,13 @@ impl<'c> Session<'c> {
     async fn holder_of(&self, key: &str, index: u64) -> anyhow::Result<(u64, Option<String>)> {
         // The leader is asked, because a lagging follower may not know yet that this session holds the key.
         let path = Path::kv(key).flag("leader", true);
-        let (body, index) = feed::ask(&path, index, WAIT, false, self.context).await?;
+        let (body, index) = feed::blocking_query(&path, index, BLOCKING_WAIT, false, self.context).await?;
         let entries: Vec<KvEntry> = decoded(&body)?;
         Ok((index, entries.into_iter().next().and_then(|entry| entry.session)))
     }
 
     /// Describes the holder of the key, if it is known: ` by n1, process 7 (session …)`.
-    pub(super) async fn owner(&self, key: &str) -> String {
+    pub(super) async fn describe_holder(&self, key: &str) -> String {
         let found = self.context.client.get::<Vec<KvEntry>>(Path::kv(key)).await;
         let held = found.ok().and_then(|entries| entries.into_iter().next()).filter(|entry| entry.session.is_some());
         held.map_or_else(String::new, |entry| {
@@ -240,18 +246,18 @@ impl<'c> Session<'c> {
     }
 
     /// Releases a lock. If that fails, the lock is released when the session ends.
-    pub(super) async fn give_back(&self, taken: &Taken) {
+    pub(super) async fn release(&self, taken: &AcquiredLock) {
         let path = Path::kv(&taken.key).with("release", &self.id).with("flags", &FLAGS);
-        self.tidy(ApiRequest::put(path).bytes(self.holder.clone())).await;
+        self.send_cleanup(ApiRequest::put(path).bytes(self.holder.clone())).await;
     }
 
     /// Ends the session. If that fails, it expires by itself.
     pub(super) async fn end(&self) {
-        self.tidy(ApiRequest::put(format!("/v1/session/destroy/{}", self.id))).await;
+        self.send_cleanup(ApiRequest::put(format!("/v1/session/destroy/{}", self.id))).await;
     }
 
-    async fn tidy(&self, request: ApiRequest) {
-        if let Ok(Err(error)) = tokio::time::timeout(TIDY, self.context.client.ask(&request)).await {
+    async fn send_cleanup(&self, request: ApiRequest) {
+        if let Ok(Err(error)) = tokio::time::timeout(CLEANUP_TIMEOUT, self.context.client.send_ok(&request)).await {
             self.context.output.note(&format!("{error}; the lock is released when the session expires"));
         }
     }
@@ -260,11 +266,11 @@ impl<'c> Session<'c> {
 /// Returns whether the cluster may elect a leader soon. A server that cannot be reached, or is in no cluster, is reported at once.
 fn is_election(error: &anyhow::Error, begun: Instant) -> bool {
     let may_pass = match error.downcast_ref::<ClientError>() {
-        Some(ClientError::Timeout { .. } | ClientError::Broken { .. }) => true,
+        Some(ClientError::Timeout { .. } | ClientError::ConnectionLost { .. }) => true,
         // The leader failed after it received the request. A session whose id this client never received expires by itself.
         Some(ClientError::Status { text, .. }) if text.contains("outcome unknown") => true,
         Some(error) => error.is_leaderless(),
         None => false,
     };
-    may_pass && begun.elapsed() < ELECTION
+    may_pass && begun.elapsed() < ELECTION_WAIT
 }

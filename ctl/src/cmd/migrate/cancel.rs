@@ -34,17 +34,17 @@ pub(crate) struct Cancel {
 pub(super) async fn run(args: &Cancel, context: &Context) -> anyhow::Result<Exit> {
     let output = context.output;
     system::require_root()?;
-    if !system::own("").exists() {
+    if !system::state_path("").exists() {
         return output
             .result(&json!({ "deleted": [] }), || "This host is not prepared; nothing was changed.".to_owned());
     }
     check(&context.client).await?;
     let deleted: Vec<String> = removal::prepared_files()?.iter().map(|path| path.display().to_string()).collect();
     if !args.yes {
-        let question =
+        let prompt =
             format!("This stops Konsul, and deletes:\n  {}\nCancel the move on this host?", deleted.join("\n  "));
         let refusal = "this deletes the data of Konsul on this host; confirm it with --yes";
-        ensure!(prompt::is_confirmed(&question, refusal, output)?, "not confirmed; nothing was changed");
+        ensure!(prompt::is_confirmed(&prompt, refusal, output)?, "not confirmed; nothing was changed");
     }
     // An attempt may have begun meanwhile. Without the service, none can stop Consul here.
     systemctl(&["stop", SERVICE]).await?;

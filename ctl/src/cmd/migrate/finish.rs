@@ -5,7 +5,7 @@ use crate::{
     exit::{Exit, unmet},
     migration::{
         finish::{Responses, request, require_server},
-        record::{self, Dependencies, Ending, PROTOCOL_VERSION, Record, State, Step},
+        record::{self, Dependencies, FinishPhase, PROTOCOL_VERSION, Record, State, Step},
     },
     prompt,
 };
@@ -71,7 +71,7 @@ fn paragraph(heading: &str, lines: impl Iterator<Item = String>) -> String {
 
 pub(super) async fn run(args: &Finish, context: &Context) -> anyhow::Result<Exit> {
     let konsul = &context.client;
-    Record::within(LISTING_TIMEOUT, konsul).await?;
+    Record::read_with_retry(LISTING_TIMEOUT, konsul).await?;
     let mut record = Record::read(konsul).await?;
     require_server(konsul).await?;
     if !record.state.is_finished() {
@@ -82,10 +82,10 @@ pub(super) async fn run(args: &Finish, context: &Context) -> anyhow::Result<Exit
         let refusal = "there is no way back to Consul afterwards; confirm that with --yes";
         let is_confirmed = args.yes || prompt::is_confirmed("Finish the move?", refusal, context.output)?;
         ensure!(is_confirmed, "not confirmed; nothing was changed");
-        request(&mut record, Ending::Decided, konsul).await?;
+        request(&mut record, FinishPhase::Decided, konsul).await?;
     }
     let timeout = if args.dry_run { Duration::ZERO } else { TAKEOVER_TIMEOUT };
-    let responses = Responses::within(timeout, &record.state, context).await?;
+    let responses = Responses::wait_for_all(timeout, &record.state, context).await?;
     context.output.step("done", &responses, || responses.outcome())?;
     Ok(if responses.missing.is_empty() { Exit::Done } else { Exit::Partial })
 }
@@ -95,7 +95,7 @@ async fn show_dependencies(record: &mut Record, context: &Context) -> anyhow::Re
     if record.state.step != Step::Switched {
         return Err(unmet(format!(
             "the move can be finished only after the switch; now: {}",
-            record.state.step.in_words()
+            record.state.step.describe()
         )));
     }
     let running = Responses::read(&record.state, konsul).await?.awaited.into_iter();
@@ -106,9 +106,9 @@ async fn show_dependencies(record: &mut Record, context: &Context) -> anyhow::Re
             older.join(", ")
         )));
     }
-    request(record, Ending::Proposed { round: record.index }, konsul).await?;
-    let mut responses = Responses::within(LISTING_TIMEOUT, &record.state, context).await?;
-    for name in &record.state.without - &record::joined(konsul).await? {
+    request(record, FinishPhase::Proposed { round: record.index }, konsul).await?;
+    let mut responses = Responses::wait_for_all(LISTING_TIMEOUT, &record.state, context).await?;
+    for name in &record.state.without - &record::joined_hosts(konsul).await? {
         responses
             .missing
             .insert(name, "was left out; `migrate prepare` takes it over only until the move is finished".into());

@@ -25,7 +25,7 @@ pub(crate) struct Follow {
 pub(super) async fn run(args: &Follow, konsul: &Context) -> anyhow::Result<Exit> {
     if args.can_restart {
         let is_relaying = host::blocked_by()?.is_some() && host::is_konsul_aside();
-        if is_relaying || record::state_if_reachable(&konsul.client).await.is_some_and(|it| it.step.is_of_attempt()) {
+        if is_relaying || record::state_if_reachable(&konsul.client).await.is_some_and(|it| it.step.is_transient()) {
             return Err(unmet("`konsulctl migrate switch` or `back` is running"));
         }
         return konsul.output.result(&json!({ "can_restart": true }), || "no attempt is running".to_owned());
@@ -37,12 +37,12 @@ pub(super) async fn run(args: &Follow, konsul: &Context) -> anyhow::Result<Exit>
     tokio::select! {
         biased;
         failed = Box::pin(host::serve_reloads(&installation)) => match failed? {},
-        failed = Box::pin(protocol::follow(host, &cluster, installation.report())) => match failed? {},
+        failed = Box::pin(protocol::run_host(host, &cluster, installation.report())) => match failed? {},
     }
 }
 
 pub(super) async fn reload(konsul: &Context) -> anyhow::Result<Exit> {
     Installation::load()?;
-    konsul.client.ask(&ApiRequest::put("/v1/agent/reload")).await?;
+    konsul.client.send_ok(&ApiRequest::put("/v1/agent/reload")).await?;
     konsul.output.result(&json!({ "reloaded": true }), || "Konsul has read the service files of Consul".to_owned())
 }

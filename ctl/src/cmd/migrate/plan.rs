@@ -28,7 +28,7 @@ use std::{
 };
 
 /// The subject of findings about the part that needs the running agent.
-const HOST: &str = "the unit, ports and certificates of Consul";
+const HOST_SUBJECT: &str = "the unit, ports and certificates of Consul";
 
 /// `konsulctl migrate plan`.
 #[derive(Debug, clap::Args)]
@@ -58,18 +58,18 @@ pub(crate) struct Plan {
 /// The findings by their verdicts, for `--json`.
 #[derive(Debug, Default, Serialize)]
 struct Verdicts<'f> {
-    comes_along: Vec<Line<'f>>,
-    not_needed: Vec<Line<'f>>,
-    differs: Vec<Line<'f>>,
-    until_finish: Vec<Line<'f>>,
-    not_examined: Vec<Line<'f>>,
+    comes_along: Vec<FindingRow<'f>>,
+    not_needed: Vec<FindingRow<'f>>,
+    differs: Vec<FindingRow<'f>>,
+    until_finish: Vec<FindingRow<'f>>,
+    not_examined: Vec<FindingRow<'f>>,
     /// Also has what cannot be read or stops the move, because scripts take an empty list for success.
-    stays_behind: Vec<Line<'f>>,
-    stops: Vec<Line<'f>>,
+    stays_behind: Vec<FindingRow<'f>>,
+    stops: Vec<FindingRow<'f>>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize)]
-struct Line<'f> {
+struct FindingRow<'f> {
     what: &'f str,
     detail: &'f str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -77,18 +77,19 @@ struct Line<'f> {
 }
 
 pub(super) async fn run(args: &Plan, context: &Context) -> anyhow::Result<Exit> {
-    let documents = if args.config.is_empty() { configuration::of_agents()? } else { configuration::at(&args.config)? };
+    let documents =
+        if args.config.is_empty() { configuration::read_agents()? } else { configuration::read_paths(&args.config)? };
     let agents = process::agents()?;
     let (from, source) = source(args, &agents, &documents, context)?;
     // First, so that a URL is verified: a setup accepts every certificate unless TLS is already in use.
     let mut findings = Box::pin(objects::forecast(&source, &from)).await?;
     match setup(args, &agents).await {
         Ok(setup) => findings.extend(setup.findings),
-        Err(obstacle) => findings.extend(validation::of_files(&documents).await?.into_iter().chain([obstacle])),
+        Err(obstacle) => findings.extend(validation::file_findings(&documents).await?.into_iter().chain([obstacle])),
     }
-    let findings = objects::settled(findings);
-    let verdicts = Verdicts::of(&findings);
-    context.output.result(&verdicts, || in_words(&findings))?;
+    let findings = objects::resolve_features(findings);
+    let verdicts = Verdicts::from_findings(&findings);
+    context.output.result(&verdicts, || describe(&findings))?;
     Ok(if verdicts.stays_behind.is_empty() { Exit::Done } else { Exit::Partial })
 }
 
@@ -118,7 +119,7 @@ fn source(
 
 /// Fails unless the port belongs to one of these users, and to the agent if its sockets are visible.
 fn check_port(address: SocketAddr, agent: Option<&Process>, users: &[u32]) -> Result<(), String> {
-    let is_trusted = process::users_at(address).iter().all(|user| users.contains(user));
+    let is_trusted = process::listening_users(address).iter().all(|user| users.contains(user));
     if is_trusted && agent.is_none_or(|agent| agent.listens(address)) {
         return Ok(());
     }
@@ -136,26 +137,26 @@ async fn setup(args: &Plan, agents: &[Process]) -> Result<Setup, Finding> {
     } else {
         return Box::pin(Setup::examine()).await.map_err(|error| {
             // The settings for TLS to a named URL may not suit the local agent.
-            let verdict = if is_unmet(&error) || args.from.is_none() { Verdict::Stops } else { Verdict::NotExamined };
-            verdict.on("this host", format!("{error:#}"))
+            let verdict = if is_unmet(&error) || args.from.is_none() { Verdict::Fatal } else { Verdict::NotExamined };
+            verdict.finding("this host", format!("{error:#}"))
         });
     };
-    Err(Verdict::NotExamined.on(HOST, why))
+    Err(Verdict::NotExamined.finding(HOST_SUBJECT, why))
 }
 
 impl<'f> Verdicts<'f> {
-    fn of(findings: &'f [Finding]) -> Self {
+    fn from_findings(findings: &'f [Finding]) -> Self {
         let mut all = Self::default();
         for finding in findings {
-            let line = Line { what: &finding.what, detail: &finding.detail, kind: finding.loss() };
+            let line = FindingRow { what: &finding.what, detail: &finding.detail, kind: finding.loss() };
             match finding.verdict {
                 Verdict::ComesAlong => all.comes_along.push(line),
-                Verdict::NotNeeded | Verdict::Serves(_) => all.not_needed.push(line),
+                Verdict::NotNeeded | Verdict::OnlyForFeature(_) => all.not_needed.push(line),
                 Verdict::Differs => all.differs.push(line),
                 Verdict::UntilFinish => all.until_finish.push(line),
                 Verdict::NotExamined => all.not_examined.push(line),
                 Verdict::StaysBehind(_) | Verdict::Unreadable => all.stays_behind.push(line),
-                Verdict::Stops => {
+                Verdict::Fatal => {
                     all.stays_behind.push(line);
                     all.stops.push(line);
                 }
@@ -166,7 +167,7 @@ impl<'f> Verdicts<'f> {
 }
 
 /// Lists the worst last, where it remains on the screen.
-fn in_words(findings: &[Finding]) -> String {
+fn describe(findings: &[Finding]) -> String {
     let lines = |verdict| {
         let own = findings.iter().filter(|it| it.verdict == verdict);
         own.map(|it| format!("  {}", it.line())).collect::<Vec<_>>().join("\n")
@@ -180,10 +181,10 @@ fn in_words(findings: &[Finding]) -> String {
         ("Not examined", lines(Verdict::NotExamined)),
         ("Cannot be read", lines(Verdict::Unreadable)),
         ("Stays behind", losses.to_string()),
-        ("Stops the move", lines(Verdict::Stops)),
+        ("Stops the move", lines(Verdict::Fatal)),
     ];
     let has = |verdict| findings.iter().any(|it| it.verdict == verdict);
-    let summary = if has(Verdict::Stops) {
+    let summary = if has(Verdict::Fatal) {
         "`migrate prepare` would refuse this host.".to_owned()
     } else if has(Verdict::Unreadable) {
         "The plan is incomplete without these settings.".to_owned()
@@ -192,7 +193,7 @@ fn in_words(findings: &[Finding]) -> String {
         format!("Nothing stays behind{scope}. Check whether a client depends on what works differently.")
     } else {
         let count = counted(to_u64(losses.lines().len()), "item");
-        format!("The move would leave {count} behind. `migrate switch` then needs {}.", losses.accepting_option())
+        format!("The move would leave {count} behind. `migrate switch` then needs {}.", losses.accept_flag())
     };
     let groups = groups.iter().filter(|(_, lines)| !lines.is_empty());
     groups.map(|(heading, lines)| format!("{heading}:\n{lines}\n\n")).chain([summary]).collect()
@@ -215,14 +216,14 @@ mod tests {
 
     #[test]
     fn the_settings_of_a_feature_stay_behind_only_if_the_cluster_uses_it() {
-        let findings = objects::settled(vec![
-            Verdict::Serves(LossKind::Mesh).on("connect", "a"),
-            Verdict::Serves(LossKind::Datacenters).on("retry_join_wan", "b"),
-            Verdict::StaysBehind(LossKind::Datacenters).on("dc2", "c"),
+        let findings = objects::resolve_features(vec![
+            Verdict::OnlyForFeature(LossKind::Mesh).finding("connect", "a"),
+            Verdict::OnlyForFeature(LossKind::Datacenters).finding("retry_join_wan", "b"),
+            Verdict::StaysBehind(LossKind::Datacenters).finding("dc2", "c"),
         ]);
         let expected = "Not needed:\n  connect: a, and this cluster has none\n\n\
                         Stays behind:\n  datacenters:\n    dc2: c\n    retry_join_wan: b\n\n\
                         The move would leave 2 items behind. `migrate switch` then needs --accept-losses=datacenters.";
-        assert_eq!(in_words(&findings), expected);
+        assert_eq!(describe(&findings), expected);
     }
 }

@@ -12,8 +12,8 @@ use crate::{
         },
         loss::{LossKind, Losses},
         prepare::{
-            LiveSetup, SEPARATOR, START, check_first, check_same_cluster, create_token, invitation, is_member,
-            join_token, wait_for_takeover,
+            LiveSetup, START_TIMEOUT, TOKEN_SEPARATOR, check_first_server, check_same_cluster, create_join_tokens,
+            create_token, is_member, join_token, wait_for_takeover,
         },
         protocol,
         record::{self, Record, Step},
@@ -56,7 +56,7 @@ pub(crate) struct Prepare {
 }
 
 #[derive(Debug, Serialize)]
-struct Prepared {
+struct PrepareResult {
     host: String,
     stays_behind: Vec<String>,
     /// For the other hosts.
@@ -69,8 +69,8 @@ pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exi
     let step = record::state_if_reachable(konsul).await.unwrap_or_default().step;
     let is_blocked = host::blocked_by()?.is_some();
     if step == Step::Switched && args.join.is_none() && Installation::load()?.is_server {
-        return invite_late(context).await;
-    } else if is_blocked || step.is_of_attempt() {
+        return print_late_join_token(context).await;
+    } else if is_blocked || step.is_transient() {
         return Err(unmet("the switch has begun or is over; see `sudo konsulctl migrate status`"));
     }
     let setup = Box::pin(Setup::derive()).await?;
@@ -80,7 +80,7 @@ pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exi
         return Err(unmet(format!(
             "this would stay behind; nothing was changed:\n{}\nIf no client needs it, repeat the command with {}",
             host.losses,
-            host.losses.accepting_option()
+            host.losses.accept_flag()
         )));
     }
     let join = args.join.clone().map(|given| join_token(&read_token(Some(given), None, context)?, host)).transpose()?;
@@ -89,32 +89,34 @@ pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exi
         check_same_cluster(&Token::parse(token)?, konsul).await?;
     }
     let is_first = join.is_none() && !is_member;
-    let token = args.token_file.as_deref().map(bearer::in_file).transpose()?.or(bearer::token().map_err(usage)?);
-    let consul = host.consul(Target::Owner, token.unwrap_or_else(|| HeaderValue::from_static("")));
-    let has_state = is_member && Record::within(START, konsul).await?.index > 0;
+    let token =
+        args.token_file.as_deref().map(bearer::read_token_file).transpose()?.or(bearer::token().map_err(usage)?);
+    let consul = host.consul(Target::PortOwner, token.unwrap_or_else(|| HeaderValue::from_static("")));
+    let has_state = is_member && Record::read_with_retry(START_TIMEOUT, konsul).await?.index > 0;
     let begins = join.is_none() && (!has_state || args.token_file.is_some());
     if begins {
-        check_first(host, &consul, is_first).await?;
+        check_first_server(host, &consul, is_first).await?;
     }
     let variables = TLS_VARIABLES.iter().filter_map(|name| Some(format!("{name}={}\n", env::var(name).ok()?)));
-    save(&system::own("environment"), variables.collect::<String>(), Readers::Root)?;
+    save(&system::state_path("environment"), variables.collect::<String>(), Readers::Root)?;
     let invites = host.is_server && join.is_none();
-    let mut live = LiveSetup { setup: &setup, context, join, is_member, consul: begins.then_some(consul) };
+    let mut live = LiveSetup { setup: &setup, context, join_token: join, is_member, consul: begins.then_some(consul) };
     let cluster = LiveCluster { host, konsul: context };
     Box::pin(protocol::prepare(&mut live, &mut LiveHost::new(host, konsul)?, &cluster, &host.report())).await?;
-    let token = if invites { invitation(host, konsul).await? } else { None };
-    let prepared = Prepared { host: host.name.clone(), stays_behind: host.losses.lines(), token };
-    let is_late = Record::within(START, konsul).await?.state.step == Step::Switched;
+    let token = if invites { create_join_tokens(host, konsul).await? } else { None };
+    let prepared = PrepareResult { host: host.name.clone(), stays_behind: host.losses.lines(), token };
+    let is_late = Record::read_with_retry(START_TIMEOUT, konsul).await?.state.step == Step::Switched;
     if is_late {
         wait_for_takeover(konsul).await?;
     }
-    context.output.result(&prepared, || in_words(&prepared, &host.losses, is_late))
+    context.output.result(&prepared, || describe(&prepared, &host.losses, is_late))
 }
 
 /// Prints a token for the clients of Consul that the switch has left out.
-async fn invite_late(context: &Context) -> anyhow::Result<Exit> {
-    let token = format!("{SEPARATOR}{}", create_token(JoinRole::Agent, None, &context.client).await?);
-    let prepared = Prepared { host: Installation::load()?.name, stays_behind: Vec::new(), token: Some(token.clone()) };
+async fn print_late_join_token(context: &Context) -> anyhow::Result<Exit> {
+    let token = format!("{TOKEN_SEPARATOR}{}", create_token(JoinRole::Agent, None, &context.client).await?);
+    let prepared =
+        PrepareResult { host: Installation::load()?.name, stays_behind: Vec::new(), token: Some(token.clone()) };
     context.output.result(&prepared, || {
         format!(
             "The switch is over. On a client of Consul that was left out, run `sudo konsulctl migrate prepare -` and paste \
@@ -123,7 +125,7 @@ async fn invite_late(context: &Context) -> anyhow::Result<Exit> {
     })
 }
 
-fn in_words(Prepared { host, token, .. }: &Prepared, losses: &Losses, is_late: bool) -> String {
+fn describe(PrepareResult { host, token, .. }: &PrepareResult, losses: &Losses, is_late: bool) -> String {
     let state = if is_late { "switched. Konsul serves" } else { "prepared. Consul still serves" };
     let mut text = format!("{host} is {state} its clients.\n");
     if !losses.is_empty() {

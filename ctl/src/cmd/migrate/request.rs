@@ -1,10 +1,10 @@
 //! `konsulctl migrate switch` and `back`: request an attempt, and show its progress. It continues if the command is interrupted.
 
-use super::status::on_server;
+use super::status::server_installation;
 use crate::{
     bearer,
     context::Context,
-    exit::{Exit, Stopped, unmet},
+    exit::{Exit, ExitError, unmet},
     import::discovery::mirror,
     migration::{
         consul::raft,
@@ -12,7 +12,7 @@ use crate::{
         loss::{LossKind, Losses},
         record::{Record, State, Step},
         request::{
-            Options, Outcome, PATIENCE, check_hosts, check_return, read, request, wait_for_hosts, wait_for_leader,
+            Options, Outcome, PROGRESS_TIMEOUT, check_back, check_hosts, read, request, wait_for_hosts, wait_for_leader,
         },
         seam::Target,
     },
@@ -71,23 +71,23 @@ struct AttemptArgs {
 
 impl AttemptArgs {
     fn options(&self) -> Options {
-        Options { without: self.without.clone(), accept_losses: self.accept_losses.clone() }
+        Options { excluded_hosts: self.without.clone(), accept_losses: self.accept_losses.clone() }
     }
 }
 
 pub(super) async fn switch(args: &Switch, context: &Context) -> anyhow::Result<Exit> {
-    let (host, konsul) = (on_server()?, &context.client);
+    let (host, konsul) = (server_installation()?, &context.client);
     let options = args.options.options();
     let mut record = read(konsul).await?;
     if record.state.step == Step::Prepared {
-        let consul = host.consul(Target::Owner, record.state.token(konsul).await?);
+        let consul = host.consul(Target::PortOwner, record.state.token(konsul).await?);
         wait_for_leader(&host, &consul).await?;
         let servers = raft::servers(&consul).await?;
         let names = servers.iter().map(|server| server.node.clone()).collect();
         check_hosts(&mirror::members(&consul).await?, &names, &options, konsul).await?;
         let leader = servers.iter().find(|server| server.leader).ok_or_else(|| unmet("Consul has no leader"))?;
         record.state.has_one_server = servers.iter().filter(|server| server.voter).count() == 1;
-        if record.state.has_one_server && !options.without.is_empty() {
+        if record.state.has_one_server && !options.excluded_hosts.is_empty() {
             return Err(unmet(
                 "a single server of Consul cannot be kept from accepting the writes of a host in --without; \
                               prepare that host, or remove it from Consul",
@@ -99,14 +99,14 @@ pub(super) async fn switch(args: &Switch, context: &Context) -> anyhow::Result<E
 }
 
 pub(super) async fn back(args: &Back, context: &Context) -> anyhow::Result<Exit> {
-    let (host, konsul) = (on_server()?, &context.client);
+    let (host, konsul) = (server_installation()?, &context.client);
     let options = args.options.options();
     let mut record = read(konsul).await?;
     record.state.refuse_finished()?;
     if record.state.step == Step::Switched {
-        check_return(&options, konsul).await?;
+        check_back(&options, konsul).await?;
         if let Some(path) = args.token_file.as_ref().filter(|_| record.state.accessor.is_some()) {
-            copy::offer_token(&bearer::in_file(path)?, &mut record.state, konsul).await?;
+            copy::offer_token(&bearer::read_token_file(path)?, &mut record.state, konsul).await?;
         }
         record.state.token(konsul).await?;
         request(&mut record, Step::StartingConsul, &host.name, &options, konsul).await?;
@@ -117,18 +117,18 @@ pub(super) async fn back(args: &Back, context: &Context) -> anyhow::Result<Exit>
 /// Shows the steps until the attempt is over, and then waits for the hosts to finish.
 async fn watch(mut state: State, goal: Step, context: &Context) -> anyhow::Result<Exit> {
     let (konsul, output) = (&context.client, context.output);
-    if state.step.is_of_attempt() && state.step.origin() == goal {
-        return Err(unmet(format!("an attempt in the other direction is running: {}", state.step.in_words())));
+    if state.step.is_transient() && state.step.rollback_step() == goal {
+        return Err(unmet(format!("an attempt in the other direction is running: {}", state.step.describe())));
     }
     let (mut seen, mut shown, mut has_paused) = (0, None, false);
-    let was_over = !state.step.is_of_attempt();
-    while state.step.is_of_attempt() {
+    let was_over = !state.step.is_transient();
+    while state.step.is_transient() {
         if shown.replace(state.step) != Some(state.step) {
             let name = json!(state.step);
-            output.step(name.as_str().unwrap_or_default(), &json!({}), || state.step.in_words().to_owned())?;
+            output.step(name.as_str().unwrap_or_default(), &json!({}), || state.step.describe().to_owned())?;
         }
         has_paused |= state.step.pauses_clients();
-        let record = match Record::after(seen, PATIENCE, konsul).await {
+        let record = match Record::read_blocking(seen, PROGRESS_TIMEOUT, konsul).await {
             Ok(record) => record,
             Err(_restarting) => read(konsul).await?,
         };
@@ -144,9 +144,9 @@ async fn watch(mut state: State, goal: Step, context: &Context) -> anyhow::Resul
     if state.step != goal {
         let why = state.failure.as_deref().unwrap_or("the attempt has failed");
         let exit = if has_paused { Exit::Failed } else { Exit::Precondition };
-        return Err(Stopped::because(exit, format!("{why}\n{}, as before.", state.step.in_words())));
+        return Err(ExitError::with_code(exit, format!("{why}\n{}, as before.", state.step.describe())));
     }
-    output.step("decided", &json!({}), || goal.in_words().to_owned())?;
+    output.step("decided", &json!({}), || goal.describe().to_owned())?;
     let outcome = Outcome { stays_behind: losses.lines(), ..wait_for_hosts(&state, context).await };
     let pause = outcome.pause_ms.filter(|_| !was_over).map(Duration::from_millis);
     let pause = pause.map(|pause| format!("; writes paused for up to {pause:.1?}")).unwrap_or_default();

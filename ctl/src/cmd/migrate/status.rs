@@ -34,18 +34,18 @@ struct Status {
 }
 
 /// Returns this host, which must be a server.
-pub(super) fn on_server() -> anyhow::Result<Installation> {
+pub(super) fn server_installation() -> anyhow::Result<Installation> {
     Some(Installation::load()?)
         .filter(|host| host.is_server)
         .ok_or_else(|| unmet("this host is an agent; run this on a server"))
 }
 
 pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
-    let (host, konsul) = (on_server()?, &context.client);
+    let (host, konsul) = (server_installation()?, &context.client);
     let Record { state, .. } = Record::read(konsul).await?;
-    let reports = record::prepared(konsul).await?;
+    let reports = record::prepared_hosts(konsul).await?;
     let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
-    let mut names = record::joined(konsul).await?;
+    let mut names = record::joined_hosts(konsul).await?;
     names.extend(nodes.iter().map(|node| &node.name).filter(|name| state.without.contains(*name)).cloned());
     let (step, failure) = (state.step, state.failure.clone());
     let mut status = Status {
@@ -61,7 +61,7 @@ pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
         reports.iter().for_each(|(name, report)| losses.merge_host(name, &report.losses));
         status.stays_behind = losses.lines();
         let compared = async {
-            let consul = host.consul(Target::Owner, state.token(konsul).await?);
+            let consul = host.consul(Target::PortOwner, state.token(konsul).await?);
             let prepared: BTreeSet<String> = reports.keys().cloned().collect();
             anyhow::Ok((mirror::members(&consul).await?, mirror::differences(&prepared, &consul, konsul).await?))
         };
@@ -77,9 +77,9 @@ pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
     }
     for name in names {
         let is_silent = nodes.iter().any(|node| node.name == name && node.silent);
-        status.hosts.insert(name.clone(), HostState::of(reports.get(&name), is_silent, &state));
+        status.hosts.insert(name.clone(), HostState::from_report(reports.get(&name), is_silent, &state));
     }
-    context.output.result(&status, || in_words(&status, &losses))
+    context.output.result(&status, || describe(&status, &losses))
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ enum HostState {
 }
 
 impl HostState {
-    fn of(report: Option<&Report>, is_silent: bool, state: &State) -> Self {
+    fn from_report(report: Option<&Report>, is_silent: bool, state: &State) -> Self {
         let Some(report) = report else { return Self::NotPrepared };
         match (report.progress_in(state), state.step) {
             _ if is_silent => Self::Silent,
@@ -139,9 +139,9 @@ impl Serialize for HostState {
     }
 }
 
-fn in_words(status: &Status, losses: &Losses) -> String {
+fn describe(status: &Status, losses: &Losses) -> String {
     let rows = status.hosts.iter().map(|(name, state)| output::row(&[name, &state.to_string()]));
-    let mut parts = vec![format!("Now: {}", status.step.in_words()), output::table(&["HOST", "STATE"], rows)];
+    let mut parts = vec![format!("Now: {}", status.step.describe()), output::table(&["HOST", "STATE"], rows)];
     parts.extend(status.failure.iter().map(|why| format!("The last attempt has failed: {why}")));
     parts.extend((!losses.is_empty()).then(|| format!("Stays behind:\n{losses}")));
     parts.extend((!status.differences.is_empty()).then(|| format!("Differs:\n  {}", status.differences.join("\n  "))));
@@ -149,7 +149,7 @@ fn in_words(status: &Status, losses: &Losses) -> String {
     let is_ready = status.hosts.values().all(|state| *state == HostState::Prepared) && status.differences.is_empty();
     if is_ready && status.unknown.is_none() {
         let next = if losses.is_empty() { "Next" } else { "If no client needs what stays behind" };
-        let option = if losses.is_empty() { String::new() } else { format!(" {}", losses.accepting_option()) };
+        let option = if losses.is_empty() { String::new() } else { format!(" {}", losses.accept_flag()) };
         parts.push(format!(
             "Both systems have the same services and checks. {next}: sudo konsulctl migrate switch{option}"
         ));

@@ -1,8 +1,8 @@
 //! `konsulctl recover apply`: runs a plan on the host of its survivor.
 
 use super::{
-    node::{Node, saved},
-    plan::in_words,
+    node::{Node, read_report},
+    plan::describe,
 };
 use crate::{
     context::Context,
@@ -29,7 +29,7 @@ pub(crate) struct Apply {
 }
 
 pub(super) fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit> {
-    let plan: RecoverPlan = saved(&apply.plan, "plan")?;
+    let plan: RecoverPlan = read_report(&apply.plan, "plan")?;
     if apply.dry_run {
         let here = apply.node.inspect(None)?;
         if (here.node_id, here.last) != (plan.survivor.node_id, plan.survivor.last) {
@@ -38,7 +38,7 @@ pub(super) fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit> {
                 plan.survivor.name, plan.survivor.last.index, here.name, here.last.index
             )));
         }
-        return context.output.result(&plan, || format!("{}\n\nNothing was changed", in_words(&plan)));
+        return context.output.result(&plan, || format!("{}\n\nNothing was changed", describe(&plan)));
     }
     if !apply.yes && !is_confirmed(&plan, context)? {
         anyhow::bail!("not confirmed; nothing was changed");
@@ -47,12 +47,12 @@ pub(super) fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit> {
     context.output.result(&done, || {
         format!(
             "{}\n\nStart it:            systemctl start konsul\nOn each other host:  move the data directory away, then start it",
-            recovered(&done)
+            describe_recovery(&done)
         )
     })
 }
 
-pub(super) fn recovered(done: &RecoverResponse) -> String {
+pub(super) fn describe_recovery(done: &RecoverResponse) -> String {
     let RecoverResponse { name, cluster_id, epoch, backup, .. } = done;
     format!(
         "{name} is now the only voter of cluster {cluster_id}, in epoch {epoch}. Copy of the previous data: {backup}"
@@ -60,8 +60,7 @@ pub(super) fn recovered(done: &RecoverResponse) -> String {
 }
 
 fn is_confirmed(plan: &RecoverPlan, context: &Context) -> anyhow::Result<bool> {
-    let question =
-        format!("{}\n\nAre all other nodes of this cluster off, or unreachable for clients?", in_words(plan));
+    let prompt = format!("{}\n\nAre all other nodes of this cluster off, or unreachable for clients?", describe(plan));
     let refusal = "this cannot be undone once the node has started; use --yes to confirm it";
-    prompt::is_confirmed(&question, refusal, context.output)
+    prompt::is_confirmed(&prompt, refusal, context.output)
 }

@@ -89,17 +89,17 @@ pub(crate) async fn run(recover: Recover, context: &Context) -> anyhow::Result<E
         Recover::Rejoin(rejoin) => rejoin::run(rejoin, context).await,
         Recover::Inspect { dir, node } => {
             let left = node.inspect(dir.as_deref())?;
-            context.output.result(&left, || described(&left))
+            context.output.result(&left, || describe(&left))
         }
         Recover::Plan { sources, node } => {
             let plan = plan::plan(node.read_all(&sources)?)?;
-            context.output.result(&plan, || plan::in_words(&plan))
+            context.output.result(&plan, || plan::describe(&plan))
         }
         Recover::Apply(apply) => apply::run(&apply, context),
     }
 }
 
-fn described(left: &StoppedNode) -> String {
+fn describe(left: &StoppedNode) -> String {
     let member = |member: &konsul_api::archive::ArchivedMember| {
         format!("{}{}", member.name, if member.voter { "" } else { " (learner)" })
     };

@@ -1,7 +1,7 @@
 //! The data of the node on this host, which the daemon's binary reads.
 
 use crate::{
-    backup::archive::daemon::answer, cmd::konsuld::KonsuldArgs, exit::is_unmet, file::text_file, precondition,
+    backup::archive::daemon::run_json, cmd::konsuld::KonsuldArgs, exit::is_unmet, file::text_file, precondition,
 };
 use anyhow::Context as _;
 use konsul_api::{
@@ -35,11 +35,11 @@ impl Node {
 
     /// Returns the remaining data of a node, in this directory or in that of the configuration.
     pub(super) fn inspect(&self, dir: Option<&Path>) -> anyhow::Result<StoppedNode> {
-        answer(self.konsuld.options().command(self.config.as_deref()).args(["data", "inspect"]).args(dir))
+        run_json(self.konsuld.options().command(self.config.as_deref()).args(["data", "inspect"]).args(dir))
     }
 
     /// Returns the data of the node on this host, or `None` if the node may be running: its data cannot be read then.
-    pub(super) fn if_stopped(&self) -> anyhow::Result<Option<StoppedNode>> {
+    pub(super) fn inspect_if_stopped(&self) -> anyhow::Result<Option<StoppedNode>> {
         match self.inspect(None) {
             Ok(data) => Ok(Some(data)),
             Err(error) if is_unmet(&error) => Ok(None),
@@ -49,14 +49,14 @@ impl Node {
 
     /// Asks these members in the name of this node, which may be running.
     pub(super) fn survey(&self, members: &[ArchivedMember]) -> anyhow::Result<MemberSurvey> {
-        self.with_input(&["survey"], &serde_json::to_vec(members)?)
+        self.run_with_input(&["survey"], &serde_json::to_vec(members)?)
     }
 
     /// Reads data directories, and saved responses of `recover inspect`.
     pub(super) fn read_all(&self, sources: &[PathBuf]) -> anyhow::Result<Vec<StoppedNode>> {
         sources
             .iter()
-            .map(|source| if source.is_dir() { self.inspect(Some(source)) } else { saved(source, "inspect") })
+            .map(|source| if source.is_dir() { self.inspect(Some(source)) } else { read_report(source, "inspect") })
             .collect()
     }
 
@@ -65,27 +65,27 @@ impl Node {
         let last = plan.survivor.last;
         let [id, term, index] = [plan.survivor.node_id, last.term, last.index].map(|number| number.to_string());
         let args = ["data", "recover", "--node-id", &id, "--term", &term, "--index", &index];
-        answer(self.konsuld.options().command(self.config.as_deref()).args(args))
+        run_json(self.konsuld.options().command(self.config.as_deref()).args(args))
     }
 
     /// Asks the cluster of this token for admission. If it is granted, this node sets its data aside at its next start, and joins.
     pub(super) fn rejoin(&self, token: &str, allow_lost_writes: bool) -> anyhow::Result<RejoinResponse> {
         let work: &[&str] = if allow_lost_writes { &["rejoin", "--allow-lost-writes"] } else { &["rejoin"] };
-        self.with_input(work, token.as_bytes())
+        self.run_with_input(work, token.as_bytes())
     }
 
     /// Runs `konsuld data WORK` with this standard input.
-    fn with_input<T: DeserializeOwned>(&self, work: &[&str], input: &[u8]) -> anyhow::Result<T> {
+    fn run_with_input<T: DeserializeOwned>(&self, work: &[&str], input: &[u8]) -> anyhow::Result<T> {
         let (reader, mut writer) = io::pipe()?;
         // A token or a list of members fits into the buffer of the pipe.
         writer.write_all(input)?;
         drop(writer);
-        answer(self.konsuld.options().command(self.config.as_deref()).arg("data").args(work).stdin(reader))
+        run_json(self.konsuld.options().command(self.config.as_deref()).arg("data").args(work).stdin(reader))
     }
 }
 
 /// Reads a saved response of `konsulctl recover COMMAND --json`.
-pub(super) fn saved<T: DeserializeOwned>(file: &Path, command: &str) -> anyhow::Result<T> {
+pub(super) fn read_report<T: DeserializeOwned>(file: &Path, command: &str) -> anyhow::Result<T> {
     let text = text_file(file).with_context(|| format!("read {}", file.display()))?;
     serde_json::from_str(&text)
         .with_context(|| format!("{} is not the output of `konsulctl recover {command} --json`", file.display()))

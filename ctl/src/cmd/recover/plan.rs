@@ -1,8 +1,8 @@
 //! Decides which node continues the cluster: a pure rule.
 
-use super::risks::{last_of, silence_of};
+use super::risks::{last_position, unreachable_reason};
 use crate::{
-    exit::{Exit, Stopped, unmet, usage},
+    exit::{Exit, ExitError, unmet, usage},
     output,
 };
 use konsul_api::{
@@ -27,7 +27,7 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
             return Err(unmet(text));
         }
         let text = "none of these nodes has undamaged data; restore a backup with `konsulctl snapshot restore`";
-        return Err(Stopped::because(Exit::Damaged, text));
+        return Err(ExitError::with_code(Exit::Damaged, text));
     };
     if let Some(other) = nodes.iter().filter(usable).find(|node| node.cluster_id != survivor.cluster_id) {
         let text = format!(
@@ -74,16 +74,16 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
 }
 
 /// Adds the replies of the members to a plan: a voter that answers is not missing, and each member without a reply is named.
-pub(super) fn with_replies(mut plan: RecoverPlan, asked: &[SurveyedMember]) -> RecoverPlan {
-    let runs = |name: &String| asked.iter().any(|it| it.name == *name && matches!(it.reply, MemberReply::Runs(_)));
+pub(super) fn with_replies(mut plan: RecoverPlan, requested: &[SurveyedMember]) -> RecoverPlan {
+    let runs = |name: &String| requested.iter().any(|it| it.name == *name && matches!(it.reply, MemberReply::Runs(_)));
     plan.missing.retain(|name| !runs(name));
     let voters = plan.survivor.members.iter().filter(|member| member.voter).count();
     plan.warnings = warnings(&plan.survivor, &plan.nodes, &plan.missing, majority(voters));
-    plan.warnings.extend(asked.iter().filter_map(|member| {
+    plan.warnings.extend(requested.iter().filter_map(|member| {
         let name = &member.name;
-        let runs = last_of(member)
+        let runs = last_position(member)
             .map(|last| format!("{name} answers, with index {}; it stops and has to rejoin", last.index));
-        runs.or_else(|| silence_of(member).map(|why| format!("{name} could not be asked: {why}")))
+        runs.or_else(|| unreachable_reason(member).map(|why| format!("{name} could not be asked: {why}")))
     }));
     plan
 }
@@ -128,7 +128,7 @@ fn warnings(survivor: &StoppedNode, nodes: &[StoppedNode], missing: &[String], m
     warnings
 }
 
-pub(super) fn in_words(plan: &RecoverPlan) -> String {
+pub(super) fn describe(plan: &RecoverPlan) -> String {
     let rows = plan.nodes.iter().map(|node| {
         let state = match (&node.damage, &node.left_behind) {
             (Some(_), _) => "damaged",
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
     use konsul_api::{archive::ArchivedMember, recover::LogPosition};
 
-    fn left(node_id: u64, term: u64, index: u64) -> StoppedNode {
+    fn stopped_node(node_id: u64, term: u64, index: u64) -> StoppedNode {
         let member = |id: u64| ArchivedMember { id, name: format!("n{id}"), rpc: String::new(), voter: true };
         StoppedNode {
             data_dir: format!("/data/n{node_id}"),
@@ -172,39 +172,43 @@ mod tests {
     }
 
     fn exit_of(nodes: Vec<StoppedNode>) -> Exit {
-        plan(nodes).expect_err("refused").downcast_ref::<Stopped>().expect("an exit code of its own").exit
+        plan(nodes).expect_err("refused").downcast_ref::<ExitError>().expect("an exit code of its own").exit
     }
 
     #[test]
     fn the_node_with_the_highest_term_and_then_index_continues() {
-        let found = plan(vec![left(1, 3, 900), left(2, 4, 100)]).expect("a plan");
+        let found = plan(vec![stopped_node(1, 3, 900), stopped_node(2, 4, 100)]).expect("a plan");
         assert_eq!((found.survivor.name.as_str(), found.majority), ("n2", 3));
         assert_eq!(found.missing, ["n3", "n4", "n5"]);
         assert!(found.warnings[0].contains("after index 100"), "{:?}", found.warnings);
-        let found = plan(vec![left(1, 4, 99), left(2, 4, 100)]).expect("a plan");
+        let found = plan(vec![stopped_node(1, 4, 99), stopped_node(2, 4, 100)]).expect("a plan");
         assert_eq!(found.nodes.iter().map(|node| node.node_id).collect::<Vec<_>>(), [2, 1]);
     }
 
     #[test]
     fn nothing_is_recovered_while_a_majority_has_its_data() {
-        assert_eq!(exit_of(vec![left(1, 3, 9), left(2, 3, 9), left(4, 3, 7)]), Exit::Precondition);
-        let damaged = StoppedNode { damage: Some("a hole".to_owned()), ..left(4, 3, 10) };
-        let found = plan(vec![left(1, 3, 9), left(2, 3, 9), damaged]).expect("a damaged node does not count");
+        assert_eq!(
+            exit_of(vec![stopped_node(1, 3, 9), stopped_node(2, 3, 9), stopped_node(4, 3, 7)]),
+            Exit::Precondition
+        );
+        let damaged = StoppedNode { damage: Some("a hole".to_owned()), ..stopped_node(4, 3, 10) };
+        let found =
+            plan(vec![stopped_node(1, 3, 9), stopped_node(2, 3, 9), damaged]).expect("a damaged node does not count");
         assert_eq!(found.survivor.node_id, 2);
         assert!(found.warnings.iter().any(|warning| warning.contains("a hole")), "{:?}", found.warnings);
     }
 
     #[test]
-    fn nodes_of_an_older_epoch_neither_go_on_nor_count() {
-        let newer = StoppedNode { epoch: 1, ..left(3, 2, 5) };
-        let found = plan(vec![left(1, 9, 900), left(2, 9, 900), newer]).expect("a plan");
+    fn nodes_of_an_older_epoch_are_neither_chosen_nor_counted() {
+        let newer = StoppedNode { epoch: 1, ..stopped_node(3, 2, 5) };
+        let found = plan(vec![stopped_node(1, 9, 900), stopped_node(2, 9, 900), newer]).expect("a plan");
         assert_eq!((found.survivor.node_id, found.epoch), (3, 1));
         assert_eq!(found.missing, ["n1", "n2", "n4", "n5"]);
     }
 
     #[test]
-    fn a_learner_whose_data_was_not_read_may_have_more() {
-        let mut only = left(4, 3, 9);
+    fn an_uninspected_learner_may_have_newer_writes() {
+        let mut only = stopped_node(4, 3, 9);
         only.members.iter_mut().for_each(|member| member.voter = member.id <= 3);
         let found = plan(vec![only]).expect("a plan");
         assert!(
@@ -216,18 +220,19 @@ mod tests {
 
     #[test]
     fn a_node_that_was_left_behind_has_to_rejoin() {
-        let behind = StoppedNode { left_behind: Some("n2 continued".to_owned()), ..left(1, 3, 9) };
+        let behind = StoppedNode { left_behind: Some("n2 continued".to_owned()), ..stopped_node(1, 3, 9) };
         let error = plan(vec![behind]).expect_err("refused").to_string();
         assert!(error.contains("recover rejoin"), "{error}");
     }
 
     #[test]
     fn a_plan_needs_an_undamaged_node_and_a_single_cluster() {
-        let damaged = StoppedNode { damage: Some("a hole".to_owned()), ..left(1, 3, 9) };
+        let damaged = StoppedNode { damage: Some("a hole".to_owned()), ..stopped_node(1, 3, 9) };
         assert_eq!(exit_of(vec![damaged]), Exit::Damaged);
-        let other = StoppedNode { cluster_id: "d".to_owned(), ..left(2, 3, 9) };
-        assert_eq!(exit_of(vec![left(1, 3, 9), other]), Exit::Usage);
-        let rivals = [(1, 1_000_001), (2, 1_000_002)].map(|(id, epoch)| StoppedNode { epoch, ..left(id, 3, 9) });
+        let other = StoppedNode { cluster_id: "d".to_owned(), ..stopped_node(2, 3, 9) };
+        assert_eq!(exit_of(vec![stopped_node(1, 3, 9), other]), Exit::Usage);
+        let rivals =
+            [(1, 1_000_001), (2, 1_000_002)].map(|(id, epoch)| StoppedNode { epoch, ..stopped_node(id, 3, 9) });
         assert_eq!(exit_of(rivals.into()), Exit::Usage);
     }
 }

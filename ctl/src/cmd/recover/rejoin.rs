@@ -2,7 +2,7 @@
 
 use super::{
     node::Node,
-    service::{Service, check_needed},
+    service::{Service, check_recovery_needed},
 };
 use crate::{context::Context, exit::Exit, output::counted, prompt::read_token};
 use konsul_api::{recover::DiscardedWrites, token::Token};
@@ -30,16 +30,16 @@ pub(super) async fn run(rejoin: Rejoin, context: &Context) -> anyhow::Result<Exi
     let Rejoin { token, token_file, allow_lost_writes, service, node } = rejoin;
     node.check_readable()?;
     let token = Token::parse(&read_token(token, token_file, context)?)?.render();
-    let is_running = node.if_stopped()?.is_none();
+    let is_running = node.inspect_if_stopped()?.is_none();
     if is_running && !allow_lost_writes {
-        check_needed(context, " (override: --allow-lost-writes)").await?;
+        check_recovery_needed(context, " (override: --allow-lost-writes)").await?;
     }
     let mut halted = service.halt(is_running, context.output)?;
-    let done = match halted.attempt(|| node.rejoin(&token, allow_lost_writes)).await {
+    let done = match halted.run_step(|| node.rejoin(&token, allow_lost_writes)).await {
         Ok(done) => done,
-        Err(error) => return Err(halted.abandon(error)),
+        Err(error) => return Err(halted.resume_after_error(error)),
     };
-    let discarded = in_words(&done.discarded);
+    let discarded = describe(&done.discarded);
     let text = format!("{} joins with the token; its former data stays in {}\n{discarded}", done.name, done.data_dir);
     context.output.step("rejoin", &done, || text)?;
     halted.start("the node joins again", context).await?;
@@ -47,7 +47,7 @@ pub(super) async fn run(rejoin: Rejoin, context: &Context) -> anyhow::Result<Exi
     Ok(Exit::Done)
 }
 
-fn in_words(DiscardedWrites { count, file, incomplete }: &DiscardedWrites) -> String {
+fn describe(DiscardedWrites { count, file, incomplete }: &DiscardedWrites) -> String {
     let writes = counted(*count, "write");
     match (file, incomplete) {
         (None, None) => "Discarded: no write of this host".to_owned(),

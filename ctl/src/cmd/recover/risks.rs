@@ -34,12 +34,12 @@ fn names(survey: &MemberSurvey, is_meant: impl Fn(&SurveyedMember) -> bool) -> O
 }
 
 /// Returns the end of the log of a member that answers.
-pub(super) fn last_of(member: &SurveyedMember) -> Option<LogPosition> {
+pub(super) fn last_position(member: &SurveyedMember) -> Option<LogPosition> {
     if let MemberReply::Runs(last) = member.reply { Some(last) } else { None }
 }
 
 /// Returns the reason why a member could not be asked.
-pub(super) fn silence_of(member: &SurveyedMember) -> Option<&str> {
+pub(super) fn unreachable_reason(member: &SurveyedMember) -> Option<&str> {
     match &member.reply {
         MemberReply::Silent(why) | MemberReply::Unreachable(why) => Some(why),
         MemberReply::Expired => Some("it runs, but a certificate has expired"),
@@ -48,12 +48,13 @@ pub(super) fn silence_of(member: &SurveyedMember) -> Option<&str> {
 }
 
 fn working_majority(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
-    let answers =
-        |member: &SurveyedMember| member.voter && (last_of(member).is_some() || member.reply == MemberReply::Expired);
-    let others = names(survey, answers)?;
+    let responses = |member: &SurveyedMember| {
+        member.voter && (last_position(member).is_some() || member.reply == MemberReply::Expired)
+    };
+    let others = names(survey, responses)?;
     let voters = here.members.iter().filter(|member| member.voter).count();
     let votes = here.members.iter().any(|member| member.id == here.node_id && member.voter);
-    let available = survey.members.iter().filter(|member| answers(member)).count() + usize::from(votes);
+    let available = survey.members.iter().filter(|member| responses(member)).count() + usize::from(votes);
     (available >= majority(voters)).then(|| {
         format!(
             "{available} of {voters} voters are available, and a take-over would stop {others} for good: let the node of \
@@ -63,7 +64,7 @@ fn working_majority(here: &StoppedNode, survey: &MemberSurvey) -> Option<String>
 }
 
 fn newer_writes(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
-    let (last, name) = survey.members.iter().filter_map(|member| Some((last_of(member)?, &member.name))).max()?;
+    let (last, name) = survey.members.iter().filter_map(|member| Some((last_position(member)?, &member.name))).max()?;
     (last > here.last).then(|| {
         format!(
             "{name} has newer writes, up to index {} of term {}, and {} only up to index {} of term {}: run this on {name}",
@@ -123,8 +124,9 @@ impl Risks {
 
     /// Checks the replies of the former members before a node starts that an interrupted command has made the only voter. The last entry
     /// of `here` is that of the take-over.
-    pub(super) fn check_repeated(&self, here: &StoppedNode, survey: &MemberSurvey) -> anyhow::Result<()> {
-        let has_more = |member: &SurveyedMember| last_of(member).is_some_and(|last| last.index >= here.last.index);
+    pub(super) fn check_resumed(&self, here: &StoppedNode, survey: &MemberSurvey) -> anyhow::Result<()> {
+        let has_more =
+            |member: &SurveyedMember| last_position(member).is_some_and(|last| last.index >= here.last.index);
         let newer = names(survey, has_more).filter(|_| !self.allow_lost_writes).map(|names| {
             format!(
                 "since the interrupted take-over, {names} answered with newer writes: do not start this node, and run \
@@ -136,8 +138,8 @@ impl Risks {
     }
 
     /// Checks that the members that answered before this node was stopped still answer. `again`: their second replies.
-    pub(super) fn check_again(&self, again: &MemberSurvey) -> anyhow::Result<()> {
-        let is_gone = |member: &SurveyedMember| silence_of(member).is_some();
+    pub(super) fn check_still_reachable(&self, again: &MemberSurvey) -> anyhow::Result<()> {
+        let is_gone = |member: &SurveyedMember| unreachable_reason(member).is_some();
         let why = names(again, is_gone).filter(|_| !self.allow_two_clusters).map(|names| {
             format!("{names} stopped answering just now, so another take-over may have begun there: run this on one host only")
         });
@@ -146,9 +148,13 @@ impl Risks {
 
     /// Checks that no member is stopped on a host that is up, because a take-over looks like that. `is_known`: whether the user has
     /// accounted for the member with this name.
-    pub(super) fn check_silent(&self, survey: &MemberSurvey, is_known: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+    pub(super) fn check_none_stopped(
+        &self,
+        survey: &MemberSurvey,
+        is_known: impl Fn(&str) -> bool,
+    ) -> anyhow::Result<()> {
         let why = survey.members.iter().find_map(|member| {
-            let (name, why) = (&member.name, silence_of(member)?);
+            let (name, why) = (&member.name, unreachable_reason(member)?);
             let is_up = !matches!(member.reply, MemberReply::Unreachable(_));
             (is_up && !is_known(name) && !self.allow_two_clusters).then(|| {
                 format!(
@@ -167,11 +173,11 @@ mod tests {
     use MemberReply::{Expired, NewerEpoch, OlderEpoch, Removed, Runs, Silent, Unreachable};
     use konsul_api::archive::ArchivedMember;
 
-    fn at(term: u64, index: u64) -> MemberReply {
+    fn reply_at(term: u64, index: u64) -> MemberReply {
         Runs(LogPosition { term, index })
     }
 
-    fn off() -> MemberReply {
+    fn host_down() -> MemberReply {
         Unreachable("no route to host".to_owned())
     }
 
@@ -193,11 +199,11 @@ mod tests {
             damage: None,
             left_behind: None,
         };
-        let asked = |ArchivedMember { id, name, voter, .. }| {
-            let reply = replies.iter().find(|(of, _)| *of == id).map_or_else(off, |(_, reply)| reply.clone());
+        let requested = |ArchivedMember { id, name, voter, .. }| {
+            let reply = replies.iter().find(|(of, _)| *of == id).map_or_else(host_down, |(_, reply)| reply.clone());
             SurveyedMember { name, voter, reply }
         };
-        let members = (1..=5).filter(|other| *other != id).map(member).map(asked).collect();
+        let members = (1..=5).filter(|other| *other != id).map(member).map(requested).collect();
         let survey = MemberSurvey {
             data_dir: String::new(),
             cluster_id: String::new(),
@@ -207,7 +213,7 @@ mod tests {
             missing_bytes: 0,
             members,
         };
-        let checked = risks.check(&here, &survey).and_then(|()| risks.check_silent(&survey, |_| false));
+        let checked = risks.check(&here, &survey).and_then(|()| risks.check_none_stopped(&survey, |_| false));
         checked.err().map(|error| error.to_string())
     }
 
@@ -220,10 +226,16 @@ mod tests {
             ("--allow-missing-sealing-key", Risks { allow_missing_sealing_key: true, ..Risks::default() }),
         ];
         let table = [
-            (4, vec![(1, at(3, 100)), (3, at(3, 90))], false, "stop n1, n3 for good", "--allow-ending-majority"),
-            (1, vec![(2, at(3, 90))], false, "2 of 3 voters", "--allow-ending-majority"),
-            (4, vec![(1, at(3, 101)), (5, at(3, 102))], false, "run this on n5", "--allow-lost-writes"),
-            (4, vec![(5, at(4, 50))], false, "run this on n5", "--allow-lost-writes"),
+            (
+                4,
+                vec![(1, reply_at(3, 100)), (3, reply_at(3, 90))],
+                false,
+                "stop n1, n3 for good",
+                "--allow-ending-majority",
+            ),
+            (1, vec![(2, reply_at(3, 90))], false, "2 of 3 voters", "--allow-ending-majority"),
+            (4, vec![(1, reply_at(3, 101)), (5, reply_at(3, 102))], false, "run this on n5", "--allow-lost-writes"),
+            (4, vec![(5, reply_at(4, 50))], false, "run this on n5", "--allow-lost-writes"),
             (4, vec![(5, Removed)], false, "according to n5", "--allow-two-clusters"),
             (4, vec![(5, Expired)], false, "a certificate has expired", "--allow-two-clusters"),
             (4, vec![(5, NewerEpoch)], false, "continues on n5", "--allow-two-clusters"),
@@ -249,10 +261,10 @@ mod tests {
     fn members_that_are_off_behind_or_too_few_do_not_prevent_a_take_over() {
         let table = [
             (4, vec![]),
-            (4, vec![(5, at(3, 100))]),
-            (4, vec![(5, at(2, 900))]),
-            (4, vec![(1, at(3, 100)), (5, at(3, 99))]),
-            (1, vec![(4, at(3, 100)), (5, at(3, 100))]),
+            (4, vec![(5, reply_at(3, 100))]),
+            (4, vec![(5, reply_at(2, 900))]),
+            (4, vec![(1, reply_at(3, 100)), (5, reply_at(3, 99))]),
+            (1, vec![(4, reply_at(3, 100)), (5, reply_at(3, 100))]),
             (4, vec![(1, OlderEpoch), (2, OlderEpoch)]),
         ];
         for (id, replies) in table {

@@ -1,12 +1,12 @@
 //! `konsulctl recover run`: the whole recovery on the host of the survivor, from the plan to a node that serves.
 
 use super::{
-    apply::recovered,
+    apply::describe_recovery,
     node::Node,
     plan,
-    risks::{Risks, last_of},
+    risks::{Risks, last_position},
     running,
-    service::{Halted, Service, check_needed},
+    service::{Service, StoppedService, check_recovery_needed},
 };
 use crate::{
     context::Context,
@@ -45,7 +45,7 @@ pub(crate) struct Run {
 }
 
 /// The work that is left.
-enum Work {
+enum RemainingWork {
     TakeOver(Box<RecoverPlan>),
     /// An earlier run has made the node with this name the only voter.
     Start(String),
@@ -54,19 +54,19 @@ enum Work {
 pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
     let output = context.output;
     // The plan names the members that do not answer.
-    context.has_told_of_nodes.set(true);
+    context.has_printed_reachability.set(true);
     run.node.check_readable()?;
-    let stopped = run.node.if_stopped()?;
+    let stopped = run.node.inspect_if_stopped()?;
     let mut earlier = None;
     if stopped.is_none() {
         if !run.risks.allow_ending_majority {
             // The override is not named, because here it would end a cluster that works.
-            check_needed(context, "").await?;
+            check_recovery_needed(context, "").await?;
         }
-        match running::look(&run.node, context).await? {
+        match running::inspect(&run.node, context).await? {
             Some((here, survey)) => {
                 let work = run.decide(&here, || Ok(survey.clone()))?;
-                if matches!(work, Work::TakeOver(_)) {
+                if matches!(work, RemainingWork::TakeOver(_)) {
                     check_space(&survey)?;
                 }
                 if run.dry_run {
@@ -80,7 +80,7 @@ pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
         }
     }
     let mut halted = run.service.halt(stopped.is_none(), output)?;
-    let decided = halted.attempt(|| {
+    let decided = halted.run_step(|| {
         let here = stopped.map_or_else(|| run.node.inspect(None), Ok)?;
         let work = run.decide(&here, || run.survey(&here, earlier))?;
         run.show(&work, output)?;
@@ -89,7 +89,7 @@ pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
     let decided = decided.await;
     let work = match halted.check_signals().await.and(decided) {
         Ok(work) => work,
-        Err(error) => return Err(halted.abandon(error)),
+        Err(error) => return Err(halted.resume_after_error(error)),
     };
     if run.dry_run {
         return halted.resume().map(|()| Exit::Done);
@@ -111,15 +111,20 @@ fn check_space(survey: &MemberSurvey) -> anyhow::Result<()> {
     )))
 }
 
-async fn complete(work: Work, node: &Node, mut halted: Halted<'_>, context: &Context) -> anyhow::Result<Exit> {
+async fn complete(
+    work: RemainingWork,
+    node: &Node,
+    mut halted: StoppedService<'_>,
+    context: &Context,
+) -> anyhow::Result<Exit> {
     let name = match work {
-        Work::Start(name) => name,
-        Work::TakeOver(plan) => match halted.attempt(|| node.recover(&plan)).await {
+        RemainingWork::Start(name) => name,
+        RemainingWork::TakeOver(plan) => match halted.run_step(|| node.recover(&plan)).await {
             Ok(done) => {
-                context.output.step("recover", &done, || recovered(&done))?;
+                context.output.step("recover", &done, || describe_recovery(&done))?;
                 done.name
             }
-            Err(error) if is_unmet(&error) => return Err(halted.abandon(error)),
+            Err(error) if is_unmet(&error) => return Err(halted.resume_after_error(error)),
             // The data may be half changed.
             Err(error) => {
                 return Err(error.context("the node is stopped; run this command again to complete the take-over"));
@@ -134,14 +139,14 @@ async fn complete(work: Work, node: &Node, mut halted: Halted<'_>, context: &Con
 
 impl Run {
     /// Prints the plan, and in a dry run the steps that would follow.
-    fn show(&self, work: &Work, output: Output) -> anyhow::Result<Exit> {
+    fn show(&self, work: &RemainingWork, output: Output) -> anyhow::Result<Exit> {
         let start = &self.service.start_with;
         let text = match work {
-            Work::TakeOver(plan) => {
-                output.step("plan", plan, || plan::in_words(plan))?;
+            RemainingWork::TakeOver(plan) => {
+                output.step("plan", plan, || plan::describe(plan))?;
                 format!("would make this node the only voter, after a copy of its data, and run: {start}")
             }
-            Work::Start(name) => {
+            RemainingWork::Start(name) => {
                 output.note(&format!("{name} is the only voter already"));
                 format!("would run: {start}")
             }
@@ -155,25 +160,30 @@ impl Run {
     /// Asks the other members while this node is stopped. After an `earlier` survey, only those that answered are asked again.
     fn survey(&self, here: &StoppedNode, earlier: Option<MemberSurvey>) -> anyhow::Result<MemberSurvey> {
         let Some(mut survey) = earlier else { return self.node.survey(&here.members) };
-        let has_answered =
-            |member: &&ArchivedMember| survey.members.iter().any(|it| it.name == member.name && last_of(it).is_some());
+        let has_answered = |member: &&ArchivedMember| {
+            survey.members.iter().any(|it| it.name == member.name && last_position(it).is_some())
+        };
         let answered: Vec<ArchivedMember> = here.members.iter().filter(has_answered).cloned().collect();
         let again = self.node.survey(&answered)?;
-        self.risks.check_again(&again)?;
-        survey.members.retain(|member| last_of(member).is_none());
+        self.risks.check_still_reachable(&again)?;
+        survey.members.retain(|member| last_position(member).is_none());
         survey.members.extend(again.members);
         Ok(survey)
     }
 
     /// Decides whether this node continues. `here`: the node on this host. `ask`: returns the replies of the other members.
-    fn decide(&self, here: &StoppedNode, ask: impl FnOnce() -> anyhow::Result<MemberSurvey>) -> anyhow::Result<Work> {
+    fn decide(
+        &self,
+        here: &StoppedNode,
+        ask: impl FnOnce() -> anyhow::Result<MemberSurvey>,
+    ) -> anyhow::Result<RemainingWork> {
         let left_behind = here.left_behind.clone().filter(|_| !self.risks.allow_two_clusters);
         let here = &StoppedNode { left_behind, ..here.clone() };
         let is_alone = matches!(here.members.as_slice(), [only] if only.id == here.node_id);
         if here.epoch > 0 && is_alone && here.damage.is_none() && here.left_behind.is_none() {
             self.check_cluster(&here.cluster_id)?;
-            self.risks.check_repeated(here, &ask()?)?;
-            return Ok(Work::Start(here.name.clone()));
+            self.risks.check_resumed(here, &ask()?)?;
+            return Ok(RemainingWork::Start(here.name.clone()));
         }
         let mut all = vec![here.clone()];
         all.extend(self.node.read_all(&self.sources)?);
@@ -193,9 +203,10 @@ impl Run {
         } else {
             self.check_dead(&plan, &survey)?;
             let is_read = |name: &str| plan.nodes.iter().any(|node| node.name == name);
-            self.risks.check_silent(&survey, |name| is_read(name) || self.dead.iter().any(|dead| dead == name))?;
+            self.risks
+                .check_none_stopped(&survey, |name| is_read(name) || self.dead.iter().any(|dead| dead == name))?;
         }
-        Ok(Work::TakeOver(Box::new(plan)))
+        Ok(RemainingWork::TakeOver(Box::new(plan)))
     }
 
     fn check_cluster(&self, id: &str) -> anyhow::Result<()> {

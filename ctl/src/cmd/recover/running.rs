@@ -9,7 +9,7 @@ use konsul_api::{
 };
 
 /// Returns the node and the replies of the other members. Returns `None` if this client gets no status from the node of this host.
-pub(super) async fn look(node: &Node, context: &Context) -> anyhow::Result<Option<(StoppedNode, MemberSurvey)>> {
+pub(super) async fn inspect(node: &Node, context: &Context) -> anyhow::Result<Option<(StoppedNode, MemberSurvey)>> {
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await.unwrap_or_default();
     let member =
         |it: &Member| ArchivedMember { id: it.id, name: it.name.clone(), rpc: it.rpc.clone(), voter: it.voter };

@@ -3,8 +3,8 @@
 use crate::{
     cluster::health,
     context::Context,
-    exit::{Exit, Stopped, unmet},
-    interrupt::Stop,
+    exit::{Exit, ExitError, unmet},
+    interrupt::StopSignals,
     output::Output,
 };
 use std::{
@@ -14,10 +14,10 @@ use std::{
 use tokio::time::{sleep, timeout};
 
 /// Time that the node may take until it serves requests: it reads its log and elects itself, or joins.
-const START: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(200);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for the runtime to deliver a signal that arrived while this program waited for a child process.
-const SIGNAL: Duration = Duration::from_millis(2);
+const SIGNAL_DELAY: Duration = Duration::from_millis(2);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Service {
@@ -30,15 +30,15 @@ pub(super) struct Service {
 }
 
 /// A node that does not run. From its stop on, Ctrl-C ends only the current step, so that the node can be started again.
-pub(super) struct Halted<'s> {
-    start_with: &'s str,
+pub(super) struct StoppedService<'s> {
+    start_command: &'s str,
     was_running: bool,
-    signals: Stop,
+    signals: StopSignals,
     output: Output,
 }
 
 /// Fails if a working member answers, which must neither stop nor be recovered. `advice`: the end of the message.
-pub(super) async fn check_needed(context: &Context, advice: &str) -> anyhow::Result<()> {
+pub(super) async fn check_recovery_needed(context: &Context, advice: &str) -> anyhow::Result<()> {
     match health(&context.client, "/health/ready").await {
         Ok(health) if health.ok => Err(unmet(format!(
             "the node that answers is a working member of its cluster: nothing has to be recovered{advice}"
@@ -49,8 +49,13 @@ pub(super) async fn check_needed(context: &Context, advice: &str) -> anyhow::Res
 
 impl Service {
     /// Stops the node if it runs.
-    pub(super) fn halt(&self, is_running: bool, output: Output) -> anyhow::Result<Halted<'_>> {
-        let halted = Halted { start_with: &self.start_with, was_running: is_running, signals: Stop::listen()?, output };
+    pub(super) fn halt(&self, is_running: bool, output: Output) -> anyhow::Result<StoppedService<'_>> {
+        let halted = StoppedService {
+            start_command: &self.start_with,
+            was_running: is_running,
+            signals: StopSignals::listen()?,
+            output,
+        };
         if is_running && !run(&self.stop_with, output)? {
             let error = unmet(format!("this command did not stop the node: {}", self.stop_with));
             // An interrupted command may have stopped it nevertheless. If the node still runs, a failed start is harmless.
@@ -61,9 +66,9 @@ impl Service {
     }
 }
 
-impl Halted<'_> {
+impl StoppedService<'_> {
     /// Runs a step. Returns an error if this program was asked to end before it, or if that made it fail.
-    pub(super) async fn attempt<T>(&mut self, step: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    pub(super) async fn run_step<T>(&mut self, step: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
         self.check_signals().await?;
         let done = step();
         if done.is_err() {
@@ -74,23 +79,23 @@ impl Halted<'_> {
 
     /// Returns an error if this program was asked to end.
     pub(super) async fn check_signals(&mut self) -> anyhow::Result<()> {
-        match timeout(SIGNAL, self.signals.asked()).await {
-            Ok(()) => Err(Stopped::because(Exit::Interrupted, "interrupted")),
+        match timeout(SIGNAL_DELAY, self.signals.recv()).await {
+            Ok(()) => Err(ExitError::with_code(Exit::Interrupted, "interrupted")),
             Err(_none) => Ok(()),
         }
     }
 
     /// Starts the node again if it ran before.
     pub(super) fn resume(self) -> anyhow::Result<()> {
-        if self.was_running && !run(self.start_with, self.output)? {
-            let text = format!("this command did not start the node again: {}", self.start_with);
-            return Err(Stopped::because(Exit::Partial, text));
+        if self.was_running && !run(self.start_command, self.output)? {
+            let text = format!("this command did not start the node again: {}", self.start_command);
+            return Err(ExitError::with_code(Exit::Partial, text));
         }
         Ok(())
     }
 
     /// Starts the node again after this error. Returns the error to report.
-    pub(super) fn abandon(self, error: anyhow::Error) -> anyhow::Error {
+    pub(super) fn resume_after_error(self, error: anyhow::Error) -> anyhow::Error {
         match self.resume() {
             Ok(()) => error,
             Err(not_started) => not_started.context(format!("{error:#}")),
@@ -99,40 +104,40 @@ impl Halted<'_> {
 
     /// Starts the node, and waits until it serves requests. `done`: what has succeeded, for an error.
     pub(super) async fn start(mut self, done: &str, context: &Context) -> anyhow::Result<()> {
-        if !run(self.start_with, self.output)? {
-            let text = format!("{done}, but this command did not start the node: {}", self.start_with);
-            return Err(Stopped::because(Exit::Partial, text));
+        if !run(self.start_command, self.output)? {
+            let text = format!("{done}, but this command did not start the node: {}", self.start_command);
+            return Err(ExitError::with_code(Exit::Partial, text));
         }
-        let _busy = self.output.busy("waiting until the node is ready".to_owned());
+        let _busy = self.output.spinner("waiting until the node is ready".to_owned());
         tokio::select! {
-            () = self.signals.asked() => {
-                Err(Stopped::because(Exit::Interrupted, format!("interrupted; {done}, and the node is starting")))
+            () = self.signals.recv() => {
+                Err(ExitError::with_code(Exit::Interrupted, format!("interrupted; {done}, and the node is starting")))
             }
-            ready = Box::pin(until_ready(done, context)) => ready,
+            ready = Box::pin(wait_until_ready(done, context)) => ready,
         }
     }
 }
 
-async fn until_ready(done: &str, context: &Context) -> anyhow::Result<()> {
-    let end = Instant::now() + START;
+async fn wait_until_ready(done: &str, context: &Context) -> anyhow::Result<()> {
+    let end = Instant::now() + START_TIMEOUT;
     loop {
         // The socket may not have existed when this program started.
-        let why = match health(&context.client.again(), "/health/ready").await {
+        let why = match health(&context.client.recreate(), "/health/ready").await {
             Ok(health) if health.ok => return Ok(()),
             Ok(health) => health.reasons.join("; "),
             Err(error) => format!("{error:#}"),
         };
         if Instant::now() >= end {
-            let text = format!("{done}, but the node is not ready after {START:?}: {why}");
-            return Err(Stopped::because(Exit::Partial, text));
+            let text = format!("{done}, but the node is not ready after {START_TIMEOUT:?}: {why}");
+            return Err(ExitError::with_code(Exit::Partial, text));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Runs a command of the user, and returns whether it succeeded.
 fn run(line: &str, output: Output) -> anyhow::Result<bool> {
     let mut command = Command::new("bash");
-    output.beside_results(command.arg("-c").arg(line))?;
+    output.redirect_child_output(command.arg("-c").arg(line))?;
     Ok(command.status().is_ok_and(|status| status.success()))
 }

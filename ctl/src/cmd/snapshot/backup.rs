@@ -1,18 +1,18 @@
 //! `konsulctl snapshot backup`: saves an archive, verifies it by a trial restore, and removes old archives.
 
 use super::{
-    options::{IdentityArgs, KeepArgs, RecipientsArgs},
+    options::{IdentityArgs, RecipientsArgs, RetentionArgs},
     settings,
 };
 use crate::{
     backup::{
         destination::{
-            location::{DEFAULT_PLACE, Location},
-            prune::{self, Fate},
-            retention::Keep,
+            location::{DEFAULT_DIRECTORY, Location},
+            prune::{self, PruneDecision},
+            retention::RetentionPolicy,
         },
-        save::{self, Save, Saved},
-        verify::{self, Verify},
+        save::{self, SaveOptions, SavedArchive},
+        verify::{self, VerifyOptions},
     },
     backup_conf::{BackupConf, FILE},
     cmd::konsuld::KonsuldArgs,
@@ -36,7 +36,7 @@ pub(crate) struct Backup {
     #[command(flatten)]
     identity: IdentityArgs,
     #[command(flatten)]
-    keep: KeepArgs,
+    keep: RetentionArgs,
     /// Keep all archives
     #[arg(long, conflicts_with_all = ["keep_last", "keep_daily", "keep_weekly", "keep_monthly"])]
     keep_all: bool,
@@ -60,39 +60,39 @@ pub(super) async fn run(backup: Backup, context: &Context) -> anyhow::Result<Exi
     if saved.encrypted && backup.identity.options().is_given() {
         backup.verify(&saved, context).await?;
     }
-    if let Some(keep) = backup.rules() {
-        let fates = prune::thin_out(&backup.to(), keep, false, context.output).await;
+    if let Some(keep) = backup.retention() {
+        let fates = prune::apply_retention(&backup.to(), keep, false, context.output).await;
         let fates =
             fates.map_err(|error| anyhow!("the backup was saved, but older ones were not removed: {error:#}"))?;
-        show(&fates, false, context)?;
+        show_pruned(&fates, false, context)?;
     }
     Ok(Exit::Done)
 }
 
 impl Backup {
     fn to(&self) -> Location {
-        self.to.clone().unwrap_or_else(Location::usual)
+        self.to.clone().unwrap_or_else(Location::default_destination)
     }
 
     /// Returns the retention rules, or `None` to keep everything.
-    fn rules(&self) -> Option<Keep> {
-        match (self.keep_all, self.keep.options().is_nothing()) {
+    fn retention(&self) -> Option<RetentionPolicy> {
+        match (self.keep_all, self.keep.options().keeps_nothing()) {
             (true, _) => None,
             // The service removes old archives there, by rules that may keep more than these.
-            (false, true) if self.to().path() == Some(Path::new(DEFAULT_PLACE)) => None,
+            (false, true) if self.to().path() == Some(Path::new(DEFAULT_DIRECTORY)) => None,
             (false, true) if Location::configured(&BackupConf::of_file()).as_ref() == Some(&self.to()) => None,
-            (false, true) => Some(Keep::usual()),
+            (false, true) => Some(RetentionPolicy::standard()),
             (false, false) => Some(self.keep.options()),
         }
     }
 
     /// Returns the id of the cluster, if a backup can be made now.
     async fn check(&self, context: &Context) -> anyhow::Result<String> {
-        let encrypted = !self.recipients.options().or_configured()?.is_nobody();
+        let encrypted = !self.recipients.options().or_configured()?.is_empty();
         if self.identity.options().is_given() && !encrypted {
             return Err(usage("--identity is only for encrypted archives: add --recipient"));
         }
-        if !encrypted && self.to.is_none() && BackupConf::read().is_hidden() {
+        if !encrypted && self.to.is_none() && BackupConf::read().is_unreadable() {
             let user = precondition::user();
             return Err(unmet(format!(
                 "{user} may not read {FILE}, which sets the destination and the encryption; run this with sudo, or \
@@ -102,7 +102,7 @@ impl Backup {
         // The settings may have an invalid address.
         self.to().to_string().parse::<Location>().map_err(usage)?;
         if let Some(dir) = self.to().path() {
-            precondition::room(dir, self.room, "--to")?;
+            precondition::free_space(dir, self.room, "--to")?;
         }
         self.identity.options().check("omit --identity")?;
         if encrypted {
@@ -112,7 +112,7 @@ impl Backup {
     }
 
     async fn show_plan(&self, cluster_id: &str, context: &Context) -> anyhow::Result<()> {
-        let encrypted = !self.recipients.options().or_configured()?.is_nobody();
+        let encrypted = !self.recipients.options().or_configured()?.is_empty();
         let plan =
             json!({ "cluster_id": cluster_id, "to": self.to().to_string(), "verify": true, "encrypted": encrypted });
         context.output.step("plan", &plan, || {
@@ -122,30 +122,32 @@ impl Backup {
                 self.to()
             )
         })?;
-        match self.rules() {
-            Some(keep) => show(&prune::thin_out(&self.to(), keep, true, context.output).await?, true, context),
+        match self.retention() {
+            Some(keep) => {
+                show_pruned(&prune::apply_retention(&self.to(), keep, true, context.output).await?, true, context)
+            }
             None => Ok(()),
         }
     }
 
-    async fn save(&self, context: &Context) -> anyhow::Result<Saved> {
-        let save = Save::to_shelf(self.to(), self.recipients.options(), true, self.konsuld.options());
+    async fn save(&self, context: &Context) -> anyhow::Result<SavedArchive> {
+        let save = SaveOptions::for_destination(self.to(), self.recipients.options(), true, self.konsuld.options());
         let saved = save::archive(&save, settings::check, context).await?.done()?;
-        context.output.step("save", &saved, || saved.in_words())?;
+        context.output.step("save", &saved, || saved.describe())?;
         Ok(saved)
     }
 
     /// Verifies an encrypted archive by reading it back from its destination.
-    async fn verify(&self, saved: &Saved, context: &Context) -> anyhow::Result<()> {
+    async fn verify(&self, saved: &SavedArchive, context: &Context) -> anyhow::Result<()> {
         let file: Location = saved.file.parse().map_err(anyhow::Error::msg)?;
         let (identity, konsuld) = (self.identity.options(), self.konsuld.options());
-        let verify = Verify { file: Some(file), report: true, identity, konsuld, ..Verify::default() };
+        let verify = VerifyOptions { file: Some(file), report: true, identity, konsuld, ..VerifyOptions::default() };
         let bad = || format!("{} was saved, but it cannot be restored: do not rely on it", saved.file);
         let verified = verify::archive(&verify, context).await.with_context(bad)?;
-        context.output.step("verify", &verified, || super::verify::in_words(&verified))
+        context.output.step("verify", &verified, || super::verify::describe(&verified))
     }
 }
 
-fn show(fates: &[Fate], dry_run: bool, context: &Context) -> anyhow::Result<()> {
-    context.output.step("prune", &fates, || super::prune::in_words(fates, dry_run))
+fn show_pruned(fates: &[PruneDecision], dry_run: bool, context: &Context) -> anyhow::Result<()> {
+    context.output.step("prune", &fates, || super::prune::describe(fates, dry_run))
 }

@@ -1,13 +1,13 @@
 //! `konsulctl snapshot follow`.
 
 use super::{
-    options::{BoundsArgs, RecipientsArgs},
+    options::{LogRetentionArgs, RecipientsArgs},
     settings,
 };
 use crate::{
     backup::{
         destination::location::Location,
-        follow::{self, Follow},
+        follow::{self, FollowOptions},
     },
     cmd::konsuld::KonsuldArgs,
     context::Context,
@@ -33,7 +33,7 @@ pub(crate) struct FollowArgs {
     #[arg(long)]
     once: bool,
     #[command(flatten)]
-    bounds: BoundsArgs,
+    bounds: LogRetentionArgs,
     #[command(flatten)]
     recipients: RecipientsArgs,
     #[command(flatten)]
@@ -41,8 +41,8 @@ pub(crate) struct FollowArgs {
 }
 
 impl FollowArgs {
-    fn options(&self) -> Follow {
-        Follow {
+    fn options(&self) -> FollowOptions {
+        FollowOptions {
             to: self.to.clone(),
             scheduled: self.scheduled,
             every: self.every,

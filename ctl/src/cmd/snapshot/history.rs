@@ -1,11 +1,11 @@
 //! `konsulctl snapshot get` and `diff`: print keys of an earlier time, and what has changed since. Only `--restore` writes to the cluster,
 //! and it uses normal writes.
 
-use super::{options::IdentityArgs, restore::left_out};
+use super::{options::IdentityArgs, restore::omitted_keys_note};
 use crate::{
     backup::{
         destination::location::Location,
-        point_in_time::{Moment, Source},
+        point_in_time::{PointInTime, Source},
         time_parser,
     },
     cmd::konsuld::KonsuldArgs,
@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The point in time to look at.
 #[derive(Debug, Clone, clap::Args)]
 #[group(id = "moment", required = true, multiple = false)]
-struct At {
+struct PointArgs {
     /// Time of the state: "2026-12-20 14:02", "14:02", "10m ago"
     #[arg(long, value_name = "TIME", value_parser = time_parser::parse)]
     at: Option<u64>,
@@ -35,12 +35,12 @@ struct At {
 
 /// An earlier state of the cluster.
 #[derive(Debug, clap::Args)]
-struct Past {
+struct PastStateArgs {
     /// Backup destination: the directory or bucket of `snapshot save --to` and `snapshot follow`
     #[arg(value_name = "WHERE")]
     place: Location,
     #[command(flatten)]
-    at: At,
+    at: PointArgs,
     /// Id of the cluster, if the destination contains archives of several [default: the cluster of the answering node]
     #[arg(long, value_name = "ID")]
     of_cluster: Option<String>,
@@ -57,7 +57,7 @@ struct Past {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Get {
     #[command(flatten)]
-    past: Past,
+    past: PastStateArgs,
     /// The key; if it ends with a slash, all keys below it
     key: String,
     /// Print the value's bytes and nothing else, no final newline
@@ -75,7 +75,7 @@ pub(crate) struct Get {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Diff {
     #[command(flatten)]
-    past: Past,
+    past: PastStateArgs,
     /// Only keys with this prefix
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
@@ -88,14 +88,14 @@ pub(crate) struct Diff {
 type Keys = BTreeMap<Vec<u8>, (String, u64)>;
 
 /// The keys of an earlier point in time.
-struct Then {
+struct PastKeys {
     keys: Keys,
     /// The keys that existed only while a session held them.
     ephemeral: BTreeSet<Vec<u8>>,
     cluster_id: String,
 }
 
-impl Then {
+impl PastKeys {
     fn read(entries: Vec<Value>, cluster_id: String) -> anyhow::Result<Self> {
         let mut then = Self { keys: Keys::new(), ephemeral: BTreeSet::new(), cluster_id };
         for entry in entries {
@@ -112,28 +112,29 @@ impl Then {
 }
 
 /// Returns the name of a key for tables and JSON.
-fn shown(key: &[u8]) -> String {
+fn display_key(key: &[u8]) -> String {
     std::str::from_utf8(key).map_or_else(|_| format!("base64:{}", STANDARD.encode(key)), str::to_owned)
 }
 
-impl Past {
+impl PastStateArgs {
     /// Returns the keys with this prefix at a point in time.
-    async fn keys(&self, at: &At, prefix: &str, context: &Context) -> anyhow::Result<Then> {
-        let moment = Moment {
+    async fn keys(&self, at: &PointArgs, prefix: &str, context: &Context) -> anyhow::Result<PastKeys> {
+        let point = PointInTime {
             to_time: at.at,
             to_index: at.at_index,
             of_cluster: self.of_cluster.clone(),
             of_epoch: self.of_epoch,
         };
-        let then =
-            moment.make(Source::of(&self.place, &self.identity.options(), &self.konsuld.options()), context).await?;
-        context.output.note(&then.in_words());
-        Then::read(then.keys(prefix, &self.konsuld.options())?, then.answer.archive.cluster_id)
+        let then = point
+            .build_state(Source::of(&self.place, &self.identity.options(), &self.konsuld.options()), context)
+            .await?;
+        context.output.note(&then.describe());
+        PastKeys::read(then.keys(prefix, &self.konsuld.options())?, then.replay.archive.cluster_id)
     }
 }
 
 pub(super) async fn get(args: &Get, context: &Context) -> anyhow::Result<Exit> {
-    let Then { keys: mut found, ephemeral, cluster_id } = args.past.keys(&args.past.at, &args.key, context).await?;
+    let PastKeys { keys: mut found, ephemeral, cluster_id } = args.past.keys(&args.past.at, &args.key, context).await?;
     if !args.key.ends_with('/') && !args.key.is_empty() {
         found.retain(|key, _| *key == args.key.as_bytes());
     }
@@ -154,16 +155,17 @@ pub(super) async fn get(args: &Get, context: &Context) -> anyhow::Result<Exit> {
         let printed = if args.raw {
             context.output.raw(&value)
         } else {
-            context.output.line(display::for_reader(&value, escape_text))
+            context.output.line(display::for_stdout(&value, escape_text))
         };
         return printed.map(|()| Exit::Done);
     }
     if args.raw {
         return Err(usage(format!("--raw prints one value, but {} has {} keys", args.key, found.len())));
     }
-    let by_name: BTreeMap<String, &(String, u64)> = found.iter().map(|(key, entry)| (shown(key), entry)).collect();
+    let by_name: BTreeMap<String, &(String, u64)> =
+        found.iter().map(|(key, entry)| (display_key(key), entry)).collect();
     context.output.result(&by_name, || {
-        let value = |value: &str| display::shown(&STANDARD.decode(value).unwrap_or_default());
+        let value = |value: &str| display::table_value(&STANDARD.decode(value).unwrap_or_default());
         output::table(&["KEY", "VALUE"], by_name.iter().map(|(key, (text, _))| output::row(&[key, &value(text)])))
     })
 }
@@ -182,17 +184,17 @@ async fn check_cluster(of: &str, context: &Context) -> anyhow::Result<()> {
 
 /// Writes these keys into the cluster. `omitted` is the number of keys that existed only while a session held them.
 async fn write_back(found: &Keys, omitted: u64, context: &Context) -> anyhow::Result<Exit> {
-    let left_out = left_out(omitted);
+    let left_out = omitted_keys_note(omitted);
     if found.is_empty() {
         bail!("nothing was restored{left_out}");
     }
     let write = |(key, (value, flags)): (&Vec<u8>, &(String, u64))| {
         Ok(writes::Write { key: key.clone(), value: Some((STANDARD.decode(value)?, *flags)), index: None })
     };
-    for batch in writes::batches(found.iter().map(write), writes::WRITTEN_MAX) {
+    for batch in writes::batches(found.iter().map(write), writes::BATCH_WRITES_MAX) {
         writes::send(batch?, false, context).await?;
     }
-    let names: Vec<String> = found.keys().map(|key| shown(key)).collect();
+    let names: Vec<String> = found.keys().map(|key| display_key(key)).collect();
     context.output.result(&names, || format!("restored: {} keys{left_out}", names.len()))
 }
 
@@ -205,7 +207,7 @@ struct Change {
 
 pub(super) async fn diff(args: &Diff, context: &Context) -> anyhow::Result<Exit> {
     let before = args.past.keys(&args.past.at, &args.prefix, context).await?.keys;
-    let later = At { at: Some(args.and), at_index: None };
+    let later = PointArgs { at: Some(args.and), at_index: None };
     let after = args.past.keys(&later, &args.prefix, context).await?.keys;
     let gone = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key, "deleted"));
     let rest = after.iter().filter_map(|(key, now)| match before.get(key) {
@@ -215,7 +217,8 @@ pub(super) async fn diff(args: &Diff, context: &Context) -> anyhow::Result<Exit>
     });
     let mut changes: Vec<(&Vec<u8>, &str)> = gone.chain(rest).collect();
     changes.sort_unstable();
-    let changes: Vec<Change> = changes.into_iter().map(|(key, change)| Change { key: shown(key), change }).collect();
+    let changes: Vec<Change> =
+        changes.into_iter().map(|(key, change)| Change { key: display_key(key), change }).collect();
     let row = |change: &Change| output::row(&[&change.change, &change.key]);
     context.output.result(&changes, || output::table(&["CHANGE", "KEY"], changes.iter().map(row)))
 }

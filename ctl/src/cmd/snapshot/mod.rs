@@ -14,7 +14,7 @@ mod settings;
 mod show;
 mod verify;
 
-pub(crate) use options::HowArgs as RestoreHow;
+pub(crate) use options::SafetyArgs;
 pub(crate) use restore::Restore;
 pub(crate) use save::SaveArgs;
 pub(crate) use settings::mistakes;
@@ -22,7 +22,7 @@ pub(crate) use settings::mistakes;
 use super::konsuld::KonsuldArgs;
 use crate::{
     backup::{
-        archive::{age::Readable, consul, daemon::Konsuld, format::Format},
+        archive::{age::ArchiveFile, consul, daemon::Konsuld, format::Format},
         destination::location::Location,
     },
     context::Context,
@@ -153,8 +153,8 @@ pub(crate) enum Snapshot {
     #[command(after_help = "Examples:\n  konsulctl snapshot list\n  konsulctl snapshot list s3://backups/konsul")]
     List {
         /// Backup destination
-        #[arg(value_name = "WHERE", default_value_t = Location::usual())]
-        place: Location,
+        #[arg(value_name = "WHERE", default_value_t = Location::default_destination())]
+        destination: Location,
     },
     /// Remove old files that `snapshot save --to` wrote
     #[command(
@@ -197,12 +197,12 @@ pub(crate) async fn run(snapshot: Snapshot, context: &Context) -> anyhow::Result
         Snapshot::Verify(verify) => Box::pin(verify::run(&verify, context)).await,
         Snapshot::Report(args) => report::run(&args, context).await,
         Snapshot::Status => report::status(context).await,
-        Snapshot::List { place } => show::list(&place, context).await,
+        Snapshot::List { destination } => show::list(&destination, context).await,
         Snapshot::Prune(prune) => prune::run(&prune, context).await,
     }
 }
 
-fn inspect(archive: &Readable, konsuld: &Konsuld, context: &Context) -> anyhow::Result<Exit> {
+fn inspect(archive: &ArchiveFile, konsuld: &Konsuld, context: &Context) -> anyhow::Result<Exit> {
     match archive.format()? {
         Format::Consul => show::consul_archive(&consul::verify(archive)?, context),
         Format::Konsul => {

@@ -2,9 +2,9 @@
 
 use crate::backup::{
     archive::age::{Identity, Recipients},
-    destination::{log_retention::Bounds, retention::Keep},
-    point_in_time::Moment,
-    restore::How,
+    destination::{log_retention::LogLimits, retention::RetentionPolicy},
+    point_in_time::PointInTime,
+    restore::RestoreOptions,
     time_parser,
 };
 use std::path::PathBuf;
@@ -45,7 +45,7 @@ impl IdentityArgs {
 
 /// How many are kept of each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args)]
-pub(crate) struct KeepArgs {
+pub(crate) struct RetentionArgs {
     /// Keep the newest N
     #[arg(long, value_name = "N", default_value_t = 0)]
     keep_last: usize,
@@ -60,9 +60,9 @@ pub(crate) struct KeepArgs {
     keep_monthly: usize,
 }
 
-impl KeepArgs {
-    pub(super) fn options(&self) -> Keep {
-        Keep {
+impl RetentionArgs {
+    pub(super) fn options(&self) -> RetentionPolicy {
+        RetentionPolicy {
             keep_last: self.keep_last,
             keep_daily: self.keep_daily,
             keep_weekly: self.keep_weekly,
@@ -73,7 +73,7 @@ impl KeepArgs {
 
 /// How much of the log stays in a directory. In a bucket, all of it stays that an archive needs.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
-pub(crate) struct BoundsArgs {
+pub(crate) struct LogRetentionArgs {
     /// In a directory, remove log segments that are older
     #[arg(long, value_name = "DAYS")]
     keep_days: Option<u64>,
@@ -82,15 +82,15 @@ pub(crate) struct BoundsArgs {
     keep_mib: Option<u64>,
 }
 
-impl BoundsArgs {
-    pub(super) fn options(&self) -> Bounds {
-        Bounds { keep_days: self.keep_days, keep_mib: self.keep_mib }
+impl LogRetentionArgs {
+    pub(super) fn options(&self) -> LogLimits {
+        LogLimits { keep_days: self.keep_days, keep_mib: self.keep_mib }
     }
 }
 
 /// The point in time to restore.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(crate) struct MomentArgs {
+pub(crate) struct PointInTimeArgs {
     /// The state at this time, from an archive and the log after it: "2026-12-20 14:02", "14:02", "10m ago"
     #[arg(long, value_name = "TIME", conflicts_with = "to_index", value_parser = time_parser::parse)]
     to_time: Option<u64>,
@@ -105,9 +105,9 @@ pub(crate) struct MomentArgs {
     of_epoch: Option<u32>,
 }
 
-impl MomentArgs {
-    pub(super) fn options(&self) -> Moment {
-        Moment {
+impl PointInTimeArgs {
+    pub(super) fn options(&self) -> PointInTime {
+        PointInTime {
             to_time: self.to_time,
             to_index: self.to_index,
             of_cluster: self.of_cluster.clone(),
@@ -118,7 +118,7 @@ impl MomentArgs {
 
 /// How careful to be.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct HowArgs {
+pub(crate) struct SafetyArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -133,9 +133,9 @@ pub(crate) struct HowArgs {
     allow_datacenter_change: bool,
 }
 
-impl HowArgs {
-    pub(super) fn options(&self) -> How {
-        How {
+impl SafetyArgs {
+    pub(super) fn options(&self) -> RestoreOptions {
+        RestoreOptions {
             yes: self.yes,
             dry_run: self.dry_run,
             allow_cluster_change: self.allow_cluster_change,

@@ -1,11 +1,11 @@
 //! `konsulctl snapshot prune`.
 
-use super::{options::KeepArgs, show};
+use super::{options::RetentionArgs, show};
 use crate::{
     backup::{
         destination::{
             location::Location,
-            prune::{Fate, thin_out},
+            prune::{PruneDecision, apply_retention},
         },
         scheduled_node,
     },
@@ -20,9 +20,9 @@ use konsul_api::archive::BackupKind;
 pub(crate) struct Prune {
     /// Backup destination
     #[arg(value_name = "WHERE")]
-    place: Location,
+    destination: Location,
     #[command(flatten)]
-    keep: KeepArgs,
+    keep: RetentionArgs,
     /// For a timer on every node: in a bucket, which all nodes share, only the node that saves archives removes them
     #[arg(long)]
     scheduled: bool,
@@ -32,20 +32,20 @@ pub(crate) struct Prune {
 }
 
 pub(super) async fn run(prune: &Prune, context: &Context) -> anyhow::Result<Exit> {
-    if prune.keep.options().is_nothing() {
+    if prune.keep.options().keeps_nothing() {
         return Err(usage("specify what to keep with --keep-last, --keep-daily, --keep-weekly or --keep-monthly"));
     }
     if prune.scheduled
-        && prune.place.is_shared()
-        && let Some(why) = scheduled_node::other_host(BackupKind::Saved, &prune.place, context).await?
+        && prune.destination.is_shared()
+        && let Some(why) = scheduled_node::skip_reason(BackupKind::Saved, &prune.destination, context).await?
     {
         return show::skipped(&why, context);
     }
-    let fates = thin_out(&prune.place, prune.keep.options(), prune.dry_run, context.output).await?;
-    context.output.result(&fates, || in_words(&fates, prune.dry_run))
+    let fates = apply_retention(&prune.destination, prune.keep.options(), prune.dry_run, context.output).await?;
+    context.output.result(&fates, || describe(&fates, prune.dry_run))
 }
 
-pub(crate) fn in_words(fates: &[Fate], dry_run: bool) -> String {
+pub(crate) fn describe(fates: &[PruneDecision], dry_run: bool) -> String {
     let word = |kept| match (kept, dry_run) {
         (true, _) => "keep",
         (false, true) => "would remove",

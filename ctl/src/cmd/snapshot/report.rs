@@ -2,10 +2,10 @@
 
 use super::settings;
 use crate::{
-    backup::report::{fail, resolve, told},
+    backup::report::{cluster_status, fail, resolve},
     backup_conf::BackupConf,
     client::ApiRequest,
-    cluster::host_settings::{self, BACKUP},
+    cluster::host_settings::{self, BACKUP_PATH},
     context::Context,
     duration::now_ms,
     exit::Exit,
@@ -23,7 +23,7 @@ use konsul_api::{
 #[derive(Debug, clap::Args)]
 pub(crate) struct Report {
     /// The job: the daily backup (saved), the weekly test (verified), the archived log, or the settings
-    #[arg(value_parser = PossibleValuesParser::new(BackupKind::ALL.map(BackupKind::word)).try_map(kind_named))]
+    #[arg(value_parser = PossibleValuesParser::new(BackupKind::ALL.map(BackupKind::word)).try_map(parse_kind))]
     pub(crate) job: BackupKind,
     /// End the problem of this job on this host, for example because the job was switched off
     #[arg(long, required_unless_present = "service_result", conflicts_with = "service_result")]
@@ -33,7 +33,7 @@ pub(crate) struct Report {
     service_result: Option<String>,
 }
 
-fn kind_named(word: String) -> Result<BackupKind, String> {
+fn parse_kind(word: String) -> Result<BackupKind, String> {
     BackupKind::ALL.into_iter().find(|kind| kind.word() == word).ok_or(word)
 }
 
@@ -49,16 +49,16 @@ pub(super) async fn run(report: &Report, context: &Context) -> anyhow::Result<Ex
         }
         // No request is sent, because it would start a node that is being stopped.
         Some("success") => {}
-        Some(result) => unit_failed(report.job, result, context).await?,
+        Some(result) => report_unit_failure(report.job, result, context).await?,
     }
     Ok(Exit::Done)
 }
 
 /// Reports a job that had no chance to do so itself: its options are wrong, it was killed, or it did not start.
-async fn unit_failed(kind: BackupKind, result: &str, context: &Context) -> anyhow::Result<()> {
+async fn report_unit_failure(kind: BackupKind, result: &str, context: &Context) -> anyhow::Result<()> {
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
     let is_known = |failure: &BackupFailure| failure.kind == kind && failure.node == status.node.name;
-    if status.leader.is_none() || told(context).await?.failures.iter().any(is_known) {
+    if status.leader.is_none() || cluster_status(context).await?.failures.iter().any(is_known) {
         return Ok(());
     }
     // The environment, because systemd may give no credentials to the command that ends a unit.
@@ -69,11 +69,11 @@ async fn unit_failed(kind: BackupKind, result: &str, context: &Context) -> anyho
     fail(kind, &cause, context).await
 }
 
-pub(crate) fn period_in_words(RestorablePeriod { from, until, .. }: &RestorablePeriod) -> String {
+pub(crate) fn describe_period(RestorablePeriod { from, until, .. }: &RestorablePeriod) -> String {
     if from == until { format!("the state of {until}") } else { format!("any point in time from {from} to {until}") }
 }
 
-fn done_in_words(done: Option<&CompletedBackup>) -> String {
+fn describe_last_run(done: Option<&CompletedBackup>) -> String {
     let Some(CompletedBackup { time, index, bytes, node, destination, .. }) = done else {
         return "never reported".to_owned();
     };
@@ -81,7 +81,7 @@ fn done_in_words(done: Option<&CompletedBackup>) -> String {
     format!("{}, index {index}, {bytes} bytes{}", output::with_age(time, now_ms()), source.unwrap_or_default())
 }
 
-fn in_words(status: &BackupStatus) -> String {
+fn describe(status: &BackupStatus) -> String {
     let mut rows = Vec::from_iter(status.destination.as_ref().map(|at| ("Destination", at.to_string())));
     for server in &status.servers {
         let label = if server.settings.own_copy { "Own copy" } else { "Differs" };
@@ -92,11 +92,11 @@ fn in_words(status: &BackupStatus) -> String {
             .filter(|own| server.settings.own_copy || Some(*own) != status.destination.as_ref());
         rows.extend(other.map(|own| (label, format!("{} has {own}", server.node))));
     }
-    rows.push(("Saved", done_in_words(status.saved.as_ref())));
-    rows.push(("Verified", done_in_words(status.verified.as_ref())));
+    rows.push(("Saved", describe_last_run(status.saved.as_ref())));
+    rows.push(("Verified", describe_last_run(status.verified.as_ref())));
     let restorable = match (status.failure(BackupKind::Verified), &status.restorable) {
         (Some(_), _) => "unknown, because the weekly test has failed".to_owned(),
-        (None, Some(period)) => format!("{}, at the last weekly test", period_in_words(period)),
+        (None, Some(period)) => format!("{}, at the last weekly test", describe_period(period)),
         (None, None) => "unknown until the weekly test has read the destination back".to_owned(),
     };
     rows.push(("Restorable", restorable));
@@ -113,5 +113,5 @@ fn in_words(status: &BackupStatus) -> String {
 }
 
 pub(super) async fn status(context: &Context) -> anyhow::Result<Exit> {
-    context.show(&ApiRequest::get(BACKUP), in_words).await
+    context.show(&ApiRequest::get(BACKUP_PATH), describe).await
 }

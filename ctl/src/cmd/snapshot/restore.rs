@@ -1,21 +1,21 @@
 //! `konsulctl snapshot restore`: asks for confirmation before it replaces anything.
 
 use super::{
-    options::{HowArgs, IdentityArgs, MomentArgs},
-    restore_summary::{self as summary, revived},
+    options::{IdentityArgs, PointInTimeArgs, SafetyArgs},
+    restore_summary::{self as summary, revoked_tokens_warning},
     show::fields,
 };
 use crate::{
     backup::{
         archive::{
-            age::Readable,
+            age::ArchiveFile,
             consul,
             daemon::{self, Konsuld},
             format::Format,
         },
         destination::location::Location,
         point_in_time::Source,
-        restore::{How, Restored, replace, send, send_whole},
+        restore::{RestoreOptions, RestoredArchive, replace_state, send, send_full_archive},
     },
     cmd::konsuld::KonsuldArgs,
     context::Context,
@@ -32,11 +32,11 @@ pub(crate) struct Restore {
     #[arg(value_name = "FILE|WHERE")]
     file: Location,
     #[command(flatten)]
-    moment: MomentArgs,
+    point_in_time: PointInTimeArgs,
     #[command(flatten)]
     identity: IdentityArgs,
     #[command(flatten)]
-    how: HowArgs,
+    how: SafetyArgs,
     /// Restore only `policy:NAME`, `role:NAME` or `token:ACCESSOR`, and no key; may be repeated. A dry run without it lists them
     #[arg(long, value_name = "OBJECT")]
     only: Vec<String>,
@@ -55,17 +55,17 @@ impl Restore {
     fn repeated_options(&self) -> String {
         let option = |name: &str, value: &str| format!(" --{name} {}", shell::quoted(value));
         let mut options: String = self.only.iter().map(|object| option("only", object)).collect();
-        options.extend(self.moment.options().of_cluster.as_ref().map(|id| option("of-cluster", id)));
+        options.extend(self.point_in_time.options().of_cluster.as_ref().map(|id| option("of-cluster", id)));
         options.extend(self.empty_host.then_some(" --empty-host"));
         options.extend(self.config.as_ref().map(|file| option("config", &file.to_string_lossy())));
         options + &self.how.options().repeated_options()
     }
 
     /// Returns the options of `konsulctl cluster snapshot restore`.
-    pub(crate) fn of_file(file: PathBuf, how: HowArgs) -> Self {
+    pub(crate) fn from_file(file: PathBuf, how: SafetyArgs) -> Self {
         Self {
             file: Location::Path(file),
-            moment: MomentArgs::default(),
+            point_in_time: PointInTimeArgs::default(),
             identity: IdentityArgs::default(),
             how,
             only: Vec::new(),
@@ -78,20 +78,27 @@ impl Restore {
 
 pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<Exit> {
     let options = &restore.repeated_options();
-    let Restore { file, moment, identity, how, only, empty_host, config, konsuld } = restore;
-    let moment = moment.options();
+    let Restore { file, point_in_time, identity, how, only, empty_host, config, konsuld } = restore;
+    let point_in_time = point_in_time.options();
     let identity = identity.options();
     let how = how.options();
     let konsuld = konsuld.options();
     let mut then = None;
     let fetched;
-    let readable = if moment.is_given() || file.is_directory(context).await? {
+    let readable = if point_in_time.is_given() || file.is_directory(context).await? {
         let (identity, konsuld) = (&identity, &konsuld);
         // If all nodes are lost, there is no node to ask.
-        let has_node = !empty_host;
-        let source = Source { place: &file, identity, konsuld, has_node, is_moved: how.allow_cluster_change, options };
-        let made = then.insert(moment.make(source, context).await?);
-        context.output.note(&made.in_words());
+        let may_query_node = !empty_host;
+        let source = Source {
+            destination: &file,
+            identity,
+            konsuld,
+            may_query_node,
+            is_cross_cluster: how.allow_cluster_change,
+            options,
+        };
+        let made = then.insert(point_in_time.build_state(source, context).await?);
+        context.output.note(&made.describe());
         if let Some(earlier) = made.predecessor.as_ref().filter(|_| only.is_empty()) {
             earlier.check(&made.archive, options, konsuld, context)?;
         }
@@ -101,22 +108,22 @@ pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<E
         &fetched
     };
     if empty_host {
-        return into_empty_host(readable, config.as_deref(), &konsuld, context);
+        return restore_empty_host(readable, config.as_deref(), &konsuld, context);
     }
     if !only.is_empty() {
         return Box::pin(restore_acl(readable, &only, how, context)).await;
     }
     if how.dry_run || !how.yes {
         let Some(what) = preview(readable, how, &konsuld, context).await? else { return Ok(Exit::Done) };
-        let question = format!("Replace all keys in the cluster at {} by {what}?", context.client.servers()[0]);
-        confirm(&question, "restoring replaces all keys in the cluster; use --yes to confirm it", context)?;
+        let prompt = format!("Replace all keys in the cluster at {} by {what}?", context.client.servers()[0]);
+        confirm(&prompt, "restoring replaces all keys in the cluster; use --yes to confirm it", context)?;
     }
-    let restored = replace(readable, how, &konsuld, context).await?;
-    context.output.result(&restored, || restored.in_words(readable.name()))
+    let restored = replace_state(readable, how, &konsuld, context).await?;
+    context.output.result(&restored, || restored.describe(readable.name()))
 }
 
-impl Restored {
-    pub(super) fn in_words(&self, name: &str) -> String {
+impl RestoredArchive {
+    pub(super) fn describe(&self, name: &str) -> String {
         match self {
             Self::Konsul(done) => {
                 let services = match done.services {
@@ -129,8 +136,8 @@ impl Restored {
                     1 => "; 1 tenant that was missing issues tokens again".to_owned(),
                     tenants => format!("; {tenants} tenants that were missing issue tokens again"),
                 };
-                let left_out = left_out(done.keys_left_out);
-                let summary = summary::in_words(done);
+                let left_out = omitted_keys_note(done.keys_left_out);
+                let summary = summary::describe(done);
                 format!(
                     "restored {name} of index {}: {} keys in place of {}, at index {}{left_out}{services}{tenants}\n\
                      {summary}",
@@ -143,7 +150,7 @@ impl Restored {
 }
 
 /// Explains why fewer keys are restored than the archive has.
-pub(super) fn left_out(keys: u64) -> String {
+pub(super) fn omitted_keys_note(keys: u64) -> String {
     match keys {
         0 => String::new(),
         1 => "; 1 key is left out, because it existed only while a session held it".to_owned(),
@@ -152,19 +159,19 @@ pub(super) fn left_out(keys: u64) -> String {
 }
 
 /// Restores into an empty data directory. No confirmation is needed, because nothing is replaced.
-fn into_empty_host(
-    archive: &Readable,
+fn restore_empty_host(
+    archive: &ArchiveFile,
     config: Option<&Path>,
     konsuld: &Konsuld,
     context: &Context,
 ) -> anyhow::Result<Exit> {
     let mut command = konsuld.command(config);
     archive.pass_to(command.args(["data", "restore"]))?;
-    let done: OfflineRestoreResponse = daemon::answer(&mut command)?;
+    let done: OfflineRestoreResponse = daemon::run_json(&mut command)?;
     context.output.result(&done, || {
         let mut notes = vec![summary::newest_write(&done.archive)];
-        notes.extend(revived(done.tokens, &done.archive.created));
-        notes.extend(summary::datacenter(&done.archive, &done.datacenter));
+        notes.extend(revoked_tokens_warning(done.tokens, &done.archive.created));
+        notes.extend(summary::datacenter_warning(&done.archive, &done.datacenter));
         let notes = notes.join("\n");
         format!(
             "{}\nRestored: {} is the only member of cluster {}, in epoch {}, from index {} on\n{notes}\n\n\
@@ -181,8 +188,8 @@ fn into_empty_host(
 /// Verifies an archive, and returns a description of it for the confirmation. A dry run prints it, and returns `None`. The server verifies
 /// the archive again before the change, because the file may change in the meantime.
 pub(super) async fn preview(
-    readable: &Readable,
-    how: How,
+    readable: &ArchiveFile,
+    how: RestoreOptions,
     konsuld: &Konsuld,
     context: &Context,
 ) -> anyhow::Result<Option<String>> {
@@ -193,17 +200,18 @@ pub(super) async fn preview(
         }
         return Ok(Some(format!("the state of index {}", consul::verify(readable)?.index)));
     }
-    let would = Box::pin(send_whole(readable, How { dry_run: true, ..how }, konsuld, context)).await?;
+    let would =
+        Box::pin(send_full_archive(readable, RestoreOptions { dry_run: true, ..how }, konsuld, context)).await?;
     if !how.dry_run {
         if !how.yes {
-            context.output.note(&summary::in_words(&would));
+            context.output.note(&summary::describe(&would));
         }
         let keys = would.keys;
         return Ok(Some(format!("the {keys} keys of {} (now {})", would.archive.created, would.keys_before)));
     }
     context.output.result(&would, || {
-        let left_out = left_out(would.keys_left_out);
-        let summary = summary::in_words(&would);
+        let left_out = omitted_keys_note(would.keys_left_out);
+        let summary = summary::describe(&would);
         format!(
             "{}\nWould replace {} keys of cluster {} at index {} by {}{left_out}; nothing was changed\n{summary}",
             fields(&would.archive),
@@ -217,7 +225,12 @@ pub(super) async fn preview(
 }
 
 /// Restores these policies, roles and tokens.
-async fn restore_acl(archive: &Readable, only: &[String], how: How, context: &Context) -> anyhow::Result<Exit> {
+async fn restore_acl(
+    archive: &ArchiveFile,
+    only: &[String],
+    how: RestoreOptions,
+    context: &Context,
+) -> anyhow::Result<Exit> {
     if archive.format()? == Format::Consul {
         return Err(usage(format!(
             "{} is in Consul's format, and --only supports only Konsul's archives",
@@ -225,20 +238,20 @@ async fn restore_acl(archive: &Readable, only: &[String], how: How, context: &Co
         )));
     }
     let path = || only.iter().fold(path::Path::new("/v1/cluster/archive/acl"), |path, name| path.with("only", name));
-    let in_words = |answer: &AclRestoreResponse| match (answer.restored.as_slice(), answer.dry_run) {
+    let in_words = |response: &AclRestoreResponse| match (response.restored.as_slice(), response.dry_run) {
         ([], _) => "The cluster has them as in the archive; nothing was changed".to_owned(),
         (all, true) => format!("Would restore these, and keep everything else:\n{}", summary::objects(all)),
         (all, false) => format!("Restored these, and kept everything else:\n{}", summary::objects(all)),
     };
     if !how.dry_run && !how.yes {
-        context.output.note(&in_words(&send(path(), archive, How { dry_run: true, ..how }, context).await?));
+        context.output.note(&in_words(&send(path(), archive, RestoreOptions { dry_run: true, ..how }, context).await?));
         confirm("Restore them?", "restoring changes permissions; use --yes to confirm it", context)?;
     }
-    let answer: AclRestoreResponse = send(path(), archive, how, context).await?;
-    context.output.result(&answer, || in_words(&answer))
+    let response: AclRestoreResponse = send(path(), archive, how, context).await?;
+    context.output.result(&response, || in_words(&response))
 }
 
-fn confirm(question: &str, refusal: &str, context: &Context) -> anyhow::Result<()> {
-    anyhow::ensure!(prompt::is_confirmed(question, refusal, context.output)?, "not confirmed; nothing was restored");
+fn confirm(prompt: &str, refusal: &str, context: &Context) -> anyhow::Result<()> {
+    anyhow::ensure!(prompt::is_confirmed(prompt, refusal, context.output)?, "not confirmed; nothing was restored");
     Ok(())
 }

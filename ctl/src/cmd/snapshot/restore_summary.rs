@@ -5,26 +5,26 @@ use crate::{duration::now_ms, output};
 use konsul_api::archive::{AclDifference, ArchiveInfo, RestoreResponse};
 
 /// Maximum number of policies, roles and tokens that are named.
-const NAMED_MAX: usize = 20;
+const LISTED_MAX: usize = 20;
 
-pub(super) fn in_words(answer: &RestoreResponse) -> String {
-    let acl = if answer.access_control.is_some() { "" } else { "policies, roles, tokens, " };
+pub(super) fn describe(response: &RestoreResponse) -> String {
+    let acl = if response.access_control.is_some() { "" } else { "policies, roles, tokens, " };
     let mut lines = vec![
-        newest_write(&answer.archive),
+        newest_write(&response.archive),
         "Replaced: all keys. Later writes are lost, and sessions that hold a lock end".to_owned(),
         "Added if missing: services, checks, prepared queries and tenants".to_owned(),
         format!("Kept as they are now: {acl}existing registrations, members, certificates, join tokens and the audit"),
     ];
-    lines.extend(access(answer, if answer.dry_run { "would be" } else { "was" }));
-    if let [first, ..] = answer.acl_not_restored.as_slice() {
+    lines.extend(describe_acl_change(response, if response.dry_run { "would be" } else { "was" }));
+    if let [first, ..] = response.acl_not_restored.as_slice() {
         lines.push(format!(
             "Not restored; to get one of them back, and no key, use `konsulctl snapshot restore` with `--only {}`:\n{}",
             first.object,
-            objects(&answer.acl_not_restored)
+            objects(&response.acl_not_restored)
         ));
     }
-    if answer.archive.maker.datacenter.is_some() || answer.archive.cluster_id != answer.cluster_id {
-        lines.extend(datacenter(&answer.archive, &answer.datacenter));
+    if response.archive.maker.datacenter.is_some() || response.archive.cluster_id != response.cluster_id {
+        lines.extend(datacenter_warning(&response.archive, &response.datacenter));
     }
     lines.join("\n")
 }
@@ -37,7 +37,7 @@ pub(super) fn newest_write(archive: &ArchiveInfo) -> String {
 }
 
 /// Warns if the datacenter had another name than `ours`, or may have had one. `ours` is empty if it is unknown.
-pub(super) fn datacenter(archive: &ArchiveInfo, ours: &str) -> Option<String> {
+pub(super) fn datacenter_warning(archive: &ArchiveInfo, ours: &str) -> Option<String> {
     match archive.maker.datacenter.as_deref() {
         name if ours.is_empty() || name == Some(ours) => None,
         Some(name) => Some(format!(
@@ -57,12 +57,12 @@ pub(super) fn objects(all: &[AclDifference]) -> String {
         let change = if it.missing { "deleted" } else { "changed" };
         format!("  {} ({change}) {}", it.object, output::shortened(&it.description)).trim_end().to_owned()
     };
-    let more = (all.len() > NAMED_MAX).then(|| format!("  and {} more, which --json lists", all.len() - NAMED_MAX));
-    all.iter().take(NAMED_MAX).map(line).chain(more).collect::<Vec<_>>().join("\n")
+    let more = (all.len() > LISTED_MAX).then(|| format!("  and {} more, which --json lists", all.len() - LISTED_MAX));
+    all.iter().take(LISTED_MAX).map(line).chain(more).collect::<Vec<_>>().join("\n")
 }
 
 /// Describes the change of access control, or returns `None` if there is none. `was`: "was", or "would be" for a dry run.
-fn access(done: &RestoreResponse, was: &str) -> Option<String> {
+fn describe_acl_change(done: &RestoreResponse, was: &str) -> Option<String> {
     if done.tokens_left_out > 0 {
         let tokens = done.tokens_left_out;
         return Some(format!(
@@ -70,12 +70,13 @@ fn access(done: &RestoreResponse, was: &str) -> Option<String> {
         ));
     }
     let mode = done.access_control?.word();
-    let revived = revived(done.tokens, &done.archive.created).map(|text| format!("\n{text}")).unwrap_or_default();
+    let revived =
+        revoked_tokens_warning(done.tokens, &done.archive.created).map(|text| format!("\n{text}")).unwrap_or_default();
     Some(format!("Access control {was} restored from the archive: {mode}, with its policies and tokens{revived}"))
 }
 
 /// Warns that tokens which were revoked after the backup are valid again. Returns `None` if the archive has no tokens.
-pub(super) fn revived(tokens: u64, created: &str) -> Option<String> {
+pub(super) fn revoked_tokens_warning(tokens: u64, created: &str) -> Option<String> {
     (tokens > 0).then(|| {
         format!(
             "Tokens that were deleted after {created} are valid again. Find them with `konsulctl acl token list`, and \

@@ -6,24 +6,24 @@ use super::{
 };
 use crate::{
     backup::{
-        archive::age::Readable,
+        archive::age::ArchiveFile,
         destination::{
-            backup_index::{BackupIndex, Wanted},
+            backup_index::{BackupIndex, RestoreTarget},
             listing,
             location::Location,
         },
-        point_in_time::{Source, with_older_state},
+        point_in_time::{Source, suggest_older_archive},
         predecessor::Predecessor,
         report,
-        restore::{How, replace},
-        save::{self, Save},
+        restore::{RestoreOptions, replace_state},
+        save::{self, SaveOptions},
         scheduled_node::Outcome,
     },
     cluster::silent_agents,
     cmd::{compare, konsuld::KonsuldArgs},
     context::Context,
     duration::now_ms,
-    exit::{Exit, Stopped, unmet},
+    exit::{Exit, ExitError, unmet},
     precondition,
 };
 use anyhow::anyhow;
@@ -38,7 +38,7 @@ pub(crate) struct Rollback {
     #[arg(long, visible_alias = "yes-i-am", value_name = "ID", required_unless_present = "dry_run")]
     cluster: Option<String>,
     /// Backup destination: a directory or `s3://bucket/prefix`
-    #[arg(long, value_name = "WHERE", default_value_t = Location::usual())]
+    #[arg(long, value_name = "WHERE", default_value_t = Location::default_destination())]
     from: Location,
     #[command(flatten)]
     identity: IdentityArgs,
@@ -67,9 +67,9 @@ pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result
     let cluster_id = rollback.check(context).await?;
     let archive = rollback.archive(&cluster_id, context).await?;
     let Rollback { dry_run, allow_cluster_change, allow_datacenter_change, .. } = rollback;
-    let how = How { yes: !dry_run, dry_run, allow_cluster_change, allow_datacenter_change };
+    let how = RestoreOptions { yes: !dry_run, dry_run, allow_cluster_change, allow_datacenter_change };
     // Before the backup, which would become the newest archive and make the corrected command ambiguous.
-    let readable = Box::pin(rollback.verified(&archive, &cluster_id, how, context)).await?;
+    let readable = Box::pin(rollback.verified_archive(&archive, &cluster_id, how, context)).await?;
     if dry_run {
         return Ok(Exit::Done);
     }
@@ -78,7 +78,7 @@ pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result
     if !rollback.no_backup {
         rollback.save(context).await?;
     }
-    let restored = replace(&readable, how, &rollback.konsuld.options(), context).await;
+    let restored = replace_state(&readable, how, &rollback.konsuld.options(), context).await;
     if restored.is_err() && rollback.archive.is_none() && !rollback.no_backup {
         let text = format!(
             "to try again, specify the archive {archive}, because the newest one is now the backup of the current state"
@@ -86,8 +86,8 @@ pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result
         context.output.error(&text);
     }
     let restored = restored?;
-    context.output.step("restore", &restored, || restored.in_words(readable.name()))?;
-    name_silent_agents(context).await?;
+    context.output.step("restore", &restored, || restored.describe(readable.name()))?;
+    report_silent_agents(context).await?;
     compare_nodes(context).await
 }
 
@@ -96,7 +96,7 @@ impl Rollback {
     async fn check(&self, context: &Context) -> anyhow::Result<String> {
         match (&self.archive, &self.from) {
             (Some(Location::Path(file)), _) => precondition::readable(file, "use another archive")?,
-            (None, Location::Path(dir)) => precondition::room(dir, 0, "--from")?,
+            (None, Location::Path(dir)) => precondition::free_space(dir, 0, "--from")?,
             (Some(Location::Bucket(_)), _) | (None, Location::Bucket(_)) => {}
         }
         self.identity.options().check("use another file with --identity")?;
@@ -111,13 +111,13 @@ impl Rollback {
     }
 
     /// Returns the archive after the cluster has accepted it in a dry run.
-    async fn verified(
+    async fn verified_archive(
         &self,
         archive: &Location,
         cluster_id: &str,
-        how: How,
+        how: RestoreOptions,
         context: &Context,
-    ) -> anyhow::Result<Readable> {
+    ) -> anyhow::Result<ArchiveFile> {
         let verified = async {
             let readable = archive.fetch(context).await?.decrypted(&self.identity.options())?;
             restore::preview(&readable, how, &self.konsuld.options(), context).await?;
@@ -131,7 +131,7 @@ impl Rollback {
         let options = &how.repeated_options();
         match verified {
             Ok(readable) => {
-                if let Some(earlier) = Predecessor::of(cluster_id, &all.0, &self.from) {
+                if let Some(earlier) = Predecessor::find(cluster_id, &all.0, &self.from) {
                     earlier.check(&readable, options, &self.konsuld.options(), context)?;
                 }
                 Ok(readable)
@@ -140,7 +140,8 @@ impl Rollback {
                 let identity = self.identity.options();
                 let konsuld = self.konsuld.options();
                 let source = Source { options, ..Source::of(&self.from, &identity, &konsuld) };
-                Err(with_older_state(error, &BackupIndex::of(all, cluster_id, now_ms()), source, context).await)
+                Err(suggest_older_archive(error, &BackupIndex::for_cluster(all, cluster_id, now_ms()), source, context)
+                    .await)
             }
         }
     }
@@ -151,13 +152,13 @@ impl Rollback {
             return Ok(archive.clone());
         }
         let from = &self.from;
-        let mut kept = BackupIndex::of(listing::all(from, context.output).await?, cluster_id, now_ms());
+        let mut kept = BackupIndex::for_cluster(listing::all(from, context.output).await?, cluster_id, now_ms());
         let unclear = |why| unmet(format!("{why}; specify an archive of `konsulctl snapshot list {from}`"));
-        kept.keep_one_history(Wanted::Everything).map_err(unclear)?;
+        kept.keep_one_history(RestoreTarget::Latest).map_err(unclear)?;
         let missing = || unmet(format!("{from} contains no archive of cluster {cluster_id}; specify one"));
-        let newest = kept.bases(Wanted::Everything).next().ok_or_else(missing)?;
+        let newest = kept.base_archives(RestoreTarget::Latest).next().ok_or_else(missing)?;
         if newest.is_before_rollback() {
-            let earlier = kept.bases(Wanted::Everything).find(|archive| !archive.is_before_rollback());
+            let earlier = kept.base_archives(RestoreTarget::Latest).find(|archive| !archive.is_before_rollback());
             let earlier = earlier.map(|archive| format!(", or {} for the backup before it", archive.file));
             return Err(unmet(format!(
                 "the newest archive is the state before an earlier rollback; nothing was changed. Specify {} to undo \
@@ -166,8 +167,10 @@ impl Rollback {
                 earlier.unwrap_or_default()
             )));
         }
-        if let Some(newer) =
-            report::told(context).await?.on_shelf.filter(|saved| saved.index > newest.index && !from.is_extra())
+        if let Some(newer) = report::cluster_status(context)
+            .await?
+            .on_shelf
+            .filter(|saved| saved.index > newest.index && !from.is_extra_copy())
         {
             return Err(unmet(format!(
                 "the newest backup, of {} with index {}, is not in {from}; nothing was changed. Run this on the host \
@@ -175,14 +178,15 @@ impl Rollback {
                 newer.time, newer.index, newest.file
             )));
         }
-        newest.place()
+        newest.location()
     }
 
     async fn save(&self, context: &Context) -> anyhow::Result<()> {
         if let Some(dir) = self.from.path() {
-            precondition::room(dir, self.room, "--from")?;
+            precondition::free_space(dir, self.room, "--from")?;
         }
-        let mut save = Save::to_shelf(self.from.clone(), self.recipients.options(), false, self.konsuld.options());
+        let mut save =
+            SaveOptions::for_destination(self.from.clone(), self.recipients.options(), false, self.konsuld.options());
         save.is_before_rollback = true;
         let saved = save::archive(&save, settings::check, context).await.and_then(Outcome::done).map_err(|error| {
             anyhow!(
@@ -190,12 +194,12 @@ impl Rollback {
                  --no-backup: {error:#}"
             )
         })?;
-        context.output.step("save", &saved, || saved.in_words())
+        context.output.step("save", &saved, || saved.describe())
     }
 }
 
 /// Names the agents that reach no server, because their clients may still get cached responses with replaced values.
-async fn name_silent_agents(context: &Context) -> anyhow::Result<()> {
+async fn report_silent_agents(context: &Context) -> anyhow::Result<()> {
     let silent = match silent_agents::names(context).await {
         Ok(silent) => silent,
         Err(error) => {
@@ -213,18 +217,19 @@ async fn name_silent_agents(context: &Context) -> anyhow::Result<()> {
 
 /// Compares the states of all nodes after the archive was restored.
 async fn compare_nodes(context: &Context) -> anyhow::Result<Exit> {
-    const DIFFER: &str = "the archive was restored, but the nodes do not hold the same state; see \
+    const STATES_DIFFER: &str = "the archive was restored, but the nodes do not hold the same state; see \
                           runbooks/corrupted-storage.md";
-    let partial = |why: String| Stopped::because(Exit::Partial, why);
-    let answer = compare::ask(context).await.map_err(|error| partial(format!("{DIFFER}: {error:#}")))?;
-    context.output.step("compare", &answer, || compare::in_words(&answer))?;
-    if compare::is_sound(&answer) {
+    let partial = |why: String| ExitError::with_code(Exit::Partial, why);
+    let response =
+        compare::compare_states(context).await.map_err(|error| partial(format!("{STATES_DIFFER}: {error:#}")))?;
+    context.output.step("compare", &response, || compare::describe(&response))?;
+    if compare::all_states_match(&response) {
         return Ok(Exit::Done);
     }
-    if !answer.same || answer.members.iter().any(|member| member.fenced) {
-        return Err(partial(DIFFER.to_owned()));
+    if !response.same || response.members.iter().any(|member| member.fenced) {
+        return Err(partial(STATES_DIFFER.to_owned()));
     }
-    let silent = answer.members.iter().filter(|member| member.digest.is_none());
+    let silent = response.members.iter().filter(|member| member.digest.is_none());
     let silent: Vec<&str> = silent.map(|member| member.name.as_str()).collect();
     Err(partial(format!(
         "the archive was restored, but not confirmed by {}. A server receives the state when it returns; then run \

@@ -9,7 +9,7 @@ use crate::{
     backup::{
         archive::format::Format,
         destination::location::Location,
-        save::{ConsulSaved, Save, Saved, archive, container},
+        save::{SaveOptions, SavedArchive, SavedConsulArchive, archive, consul_archive},
         scheduled_node::Outcome,
     },
     cmd::konsuld::KonsuldArgs,
@@ -55,8 +55,8 @@ impl SaveArgs {
         Self { file: Some(file), konsuld, ..Self::default() }
     }
 
-    fn options(&self) -> Save {
-        Save {
+    fn options(&self) -> SaveOptions {
+        SaveOptions {
             file: self.file.clone(),
             to: self.to.clone(),
             scheduled: self.scheduled,
@@ -66,7 +66,7 @@ impl SaveArgs {
             format: self.format,
             recipients: self.recipients.options(),
             konsuld: self.konsuld.options(),
-            ..Save::default()
+            ..SaveOptions::default()
         }
     }
 }
@@ -79,8 +79,8 @@ pub(super) async fn run(args: SaveArgs, context: &Context) -> anyhow::Result<Exi
             Outcome::Done(saved) => show(&saved, context),
         },
         Format::Consul => match &save.file {
-            Some(file) if !save.verify && !save.scheduled && save.recipients.is_nobody() => {
-                let ConsulSaved { archive, is_stdout } = container(&save, file, context).await?;
+            Some(file) if !save.verify && !save.scheduled && save.recipients.is_empty() => {
+                let SavedConsulArchive { archive, is_stdout } = consul_archive(&save, file, context).await?;
                 if is_stdout { Ok(Exit::Done) } else { show::consul_archive(&archive, context) }
             }
             Some(_) | None => {
@@ -92,8 +92,8 @@ pub(super) async fn run(args: SaveArgs, context: &Context) -> anyhow::Result<Exi
     }
 }
 
-impl Saved {
-    pub(crate) fn in_words(&self) -> String {
+impl SavedArchive {
+    pub(crate) fn describe(&self) -> String {
         let proof = match (self.verified, self.encrypted) {
             (true, true) => "verified by a test restore, and encrypted",
             (true, false) => "verified by a test restore",
@@ -105,10 +105,10 @@ impl Saved {
 }
 
 /// Prints the result, to standard error if the archive itself is on standard output.
-fn show(saved: &Saved, context: &Context) -> anyhow::Result<Exit> {
+fn show(saved: &SavedArchive, context: &Context) -> anyhow::Result<Exit> {
     if saved.is_stdout {
-        context.output.note(&saved.in_words());
+        context.output.note(&saved.describe());
         return Ok(Exit::Done);
     }
-    context.output.result(saved, || saved.in_words())
+    context.output.result(saved, || saved.describe())
 }

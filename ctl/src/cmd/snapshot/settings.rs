@@ -37,14 +37,14 @@ pub(crate) fn mistakes(conf: &BackupConf) -> Vec<String> {
         found.push(format!("{BACKUP_OWN_COPY} is neither yes nor no"));
     }
     for (name, command) in COMMANDS.into_iter().filter(|(name, _)| conf.value(name).is_some()) {
-        found.extend(refusal(command, conf.options(name)).map(|why| format!("{name}: {why}")));
+        found.extend(parse_error(command, conf.options(name)).map(|why| format!("{name}: {why}")));
     }
     found.extend(notification::check_settings(conf).err().map(|error| error.to_string()));
     found
 }
 
 /// Returns why the parser of the command line refuses these options, if it does.
-fn refusal(command: &str, options: Vec<String>) -> Option<String> {
+fn parse_error(command: &str, options: Vec<String>) -> Option<String> {
     let parser =
         Snapshot::augment_subcommands(Global::augment_args(clap::Command::new("snapshot").no_binary_name(true)));
     let error = parser.try_get_matches_from(command.split(' ').map(str::to_owned).chain(options)).err()?;
@@ -65,7 +65,7 @@ pub(super) fn check() -> Option<Vec<String>> {
 mod tests {
     use super::*;
 
-    fn found(file: &str) -> Vec<String> {
+    fn mistakes_in(file: &str) -> Vec<String> {
         mistakes(&BackupConf::parse(file.as_bytes()))
     }
 
@@ -85,12 +85,12 @@ mod tests {
             ("KONSUL_ARCHIVE_KEEP=--keep-days many", "KONSUL_ARCHIVE_KEEP: invalid value 'many'"),
             ("KONSUL_NOTIFY_TO=ops@example.net", "KONSUL_NOTIFY_TO must begin with"),
         ] {
-            let found = found(file);
+            let found = mistakes_in(file);
             assert!(matches!(found.as_slice(), [one] if one.starts_with(expected)), "{file}: {found:?}");
         }
-        let right = "KONSUL_BACKUP_TO=s3://b/x\nKONSUL_BACKUP_OPTIONS=--timeout 5m --recipient 'ssh-ed25519 AAAA'\n\
+        let valid = "KONSUL_BACKUP_TO=s3://b/x\nKONSUL_BACKUP_OPTIONS=--timeout 5m --recipient 'ssh-ed25519 AAAA'\n\
                      KONSUL_ARCHIVE_KEEP=\nKONSUL_VERIFY_OPTIONS=--identity /key\nKONSUL_BACKUP_KEEP=--keep-last 3\n";
-        assert_eq!(found(right), [""; 0]);
+        assert_eq!(mistakes_in(valid), [""; 0]);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use crate::{
     backup::{
         archive::consul::Archive,
         destination::{
-            listing::{Shelved, archives},
+            listing::{StoredArchive, archives},
             location::Location,
         },
     },
@@ -53,12 +53,12 @@ pub(crate) fn skipped(why: &str, context: &Context) -> anyhow::Result<Exit> {
     context.output.result(&json!({ "skipped": why }), || format!("Nothing to do: {why}"))
 }
 
-pub(crate) fn row(archive: &Shelved) -> Vec<Cell> {
+pub(crate) fn row(archive: &StoredArchive) -> Vec<Cell> {
     output::row(&[&archive.created, &archive.index, &archive.epoch, &archive.bytes, &archive.file])
 }
 
-pub(super) async fn list(place: &Location, context: &Context) -> anyhow::Result<Exit> {
-    let archives = archives(place, context.output).await?;
+pub(super) async fn list(destination: &Location, context: &Context) -> anyhow::Result<Exit> {
+    let archives = archives(destination, context.output).await?;
     context
         .output
         .result(&archives, || output::table(&["Created", "Index", "Epoch", "Bytes", "File"], archives.iter().map(row)))

@@ -2,7 +2,7 @@
 
 use super::{
     options::IdentityArgs,
-    report::period_in_words,
+    report::describe_period,
     settings,
     show::{self, fields},
 };
@@ -11,8 +11,8 @@ use crate::{
         destination::location::Location,
         report,
         scheduled_node::Outcome,
-        verify::{Verify, archive},
-        weekly_test::{self, Trial},
+        verify::{VerifyOptions, archive},
+        weekly_test::{self, TestedArchive},
     },
     cmd::konsuld::KonsuldArgs,
     context::Context,
@@ -46,8 +46,8 @@ pub(crate) struct VerifyArgs {
 }
 
 impl VerifyArgs {
-    fn options(&self) -> Verify {
-        Verify {
+    fn options(&self) -> VerifyOptions {
+        VerifyOptions {
             file: self.file.clone(),
             newest: self.newest.clone(),
             scratch: self.scratch.clone(),
@@ -60,31 +60,32 @@ impl VerifyArgs {
 
 pub(super) async fn run(args: &VerifyArgs, context: &Context) -> anyhow::Result<Exit> {
     let verify = &args.options();
-    if let Some(place) = &verify.newest {
-        return Box::pin(run_weekly_test(verify, place, context)).await;
+    if let Some(destination) = &verify.newest {
+        return Box::pin(run_weekly_test(verify, destination, context)).await;
     }
     let verified = archive(verify, context).await?;
-    context.output.result(&verified, || in_words(&verified))
+    context.output.result(&verified, || describe(&verified))
 }
 
-pub(crate) fn in_words(verified: &VerifyResponse) -> String {
+pub(crate) fn describe(verified: &VerifyResponse) -> String {
     let took_ms = verified.took_ms;
     format!("{}\nTest restore succeeded in {took_ms} ms: the digest is correct", fields(&verified.archive))
 }
 
-async fn run_weekly_test(verify: &Verify, place: &Location, context: &Context) -> anyhow::Result<Exit> {
-    match Box::pin(weekly_test::attempt(verify, place, settings::check, context)).await {
+async fn run_weekly_test(verify: &VerifyOptions, destination: &Location, context: &Context) -> anyhow::Result<Exit> {
+    match Box::pin(weekly_test::attempt(verify, destination, settings::check, context)).await {
         Ok(Outcome::Skipped(why)) => show::skipped(&why, context),
         Ok(Outcome::Done(tested)) => context.output.result(&tested, || {
             let trial = match &tested.trial {
-                Trial::Newest(verified) => in_words(verified),
-                Trial::New { saved, .. } => saved.in_words(),
+                TestedArchive::Newest(verified) => describe(verified),
+                TestedArchive::New { saved, .. } => saved.describe(),
             };
-            format!("{trial}\nRead back from {place}: {} can be restored", period_in_words(&tested.restorable))
+            format!("{trial}\nRead back from {destination}: {} can be restored", describe_period(&tested.restorable))
         }),
         Err(error) => {
             if verify.report {
-                report::tell_failure(BackupKind::Verified, (!place.is_extra()).then_some(&error), context).await;
+                report::send_failure(BackupKind::Verified, (!destination.is_extra_copy()).then_some(&error), context)
+                    .await;
             }
             Err(error)
         }

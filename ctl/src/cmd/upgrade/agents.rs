@@ -24,7 +24,7 @@ pub(super) enum Agents {
 
 impl Agents {
     /// Selects the agents from all hosts of the catalog.
-    pub(super) fn among(hosts: Vec<NodeOverview>) -> Self {
+    pub(super) fn from_hosts(hosts: Vec<NodeOverview>) -> Self {
         let mut by_version: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for host in hosts.into_iter().filter(|host| host.kind == Some(NodeKind::Agent)) {
             by_version.entry(host.version.unwrap_or_else(|| "unknown".to_owned())).or_default().push(host.name);
@@ -61,12 +61,12 @@ mod tests {
     #[test]
     fn agents_are_named_by_version_and_other_hosts_are_not() {
         let others = vec![host("n1", "server", None), host("db", "external", None)];
-        assert_eq!(Agents::among(others.clone()).text(), None);
+        assert_eq!(Agents::from_hosts(others.clone()).text(), None);
         let mut hosts = [others, vec![host("old", "agent", Some("0.3.0")), host("new", "agent", None)]].concat();
-        let text = Agents::among(hosts.clone()).text();
+        let text = Agents::from_hosts(hosts.clone()).text();
         assert_eq!(text.as_deref(), Some("version 0.3.0 on 1 agent: old\nversion unknown on 1 agent: new"));
         hosts.extend((0..NAMES_MAX).map(|n| host(&format!("a{n}"), "agent", Some("0.3.0"))));
-        let text = Agents::among(hosts).text().expect("agents");
+        let text = Agents::from_hosts(hosts).text().expect("agents");
         assert!(text.starts_with("version 0.3.0 on 11 agents: old, a0,") && text.contains("a8, and others"), "{text}");
     }
 }

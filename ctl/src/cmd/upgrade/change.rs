@@ -18,14 +18,14 @@ use std::{
 };
 
 /// Exit codes of `install.sh`.
-const RUNS_OTHER: i32 = 90;
-const RUNS_NOT: i32 = 91;
+const EXIT_OTHER_BINARY: i32 = 90;
+const EXIT_NOT_RUNNING: i32 = 91;
 /// The script that runs on the host. Its standard input is the package.
-const INSTALL: &str = include_str!("install.sh");
+const INSTALL_SCRIPT: &str = include_str!("install.sh");
 
 /// Packages, or commands in their place.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Programs {
+pub(crate) struct InstallArgs {
     /// The new .deb, which is installed over ssh; the nodes are also queried over ssh
     #[arg(long, value_name = "FILE", requires = "old_package", conflicts_with_all = ["upgrade", "rollback"])]
     package: Option<PathBuf>,
@@ -50,15 +50,15 @@ pub(super) enum Change {
 
 /// The binary that a node gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Program {
+pub(super) enum Binary {
     New,
     Old,
 }
 
 impl Change {
-    pub(super) fn of(programs: Programs) -> anyhow::Result<Self> {
+    pub(super) fn from_args(programs: InstallArgs) -> anyhow::Result<Self> {
         match programs {
-            Programs { package: Some(new), old_package: Some(old), .. } => {
+            InstallArgs { package: Some(new), old_package: Some(old), .. } => {
                 for file in [&new, &old] {
                     if !file.is_file() {
                         let file = file.display();
@@ -69,10 +69,10 @@ impl Change {
                 }
                 Ok(Self::Packages { new, old })
             }
-            Programs { upgrade: Some(upgrade), rollback: Some(rollback), .. } => {
+            InstallArgs { upgrade: Some(upgrade), rollback: Some(rollback), .. } => {
                 Ok(Self::Commands { upgrade, rollback })
             }
-            Programs { .. } => {
+            InstallArgs { .. } => {
                 let text = "specify the new and the old version with --package and --old-package, or with --upgrade \
                             and --rollback";
                 Err(usage(text))
@@ -89,31 +89,37 @@ impl Change {
     }
 
     /// Installs a binary on a node and starts it, or returns an error that describes the problem.
-    pub(super) async fn put(&self, program: Program, node: &Node, nodes: &Nodes, output: Output) -> anyhow::Result<()> {
+    pub(super) async fn install(
+        &self,
+        binary: Binary,
+        node: &Node,
+        nodes: &Nodes,
+        output: Output,
+    ) -> anyhow::Result<()> {
         let mut command = match self {
             Self::Packages { new, old } => {
                 let hosts = nodes.hosts.as_ref().context("packages are installed over ssh")?;
                 // For a rollback, the service is always restarted: the package restarts only an active service, and the new binary may
                 // have ended.
-                let (file, restart) = if program == Program::New { (new, "keep") } else { (old, "restart") };
-                let mut command = hosts.command(&node.host, &["sh", "-c", INSTALL, "sh", name(file)?, restart]);
+                let (file, restart) = if binary == Binary::New { (new, "keep") } else { (old, "restart") };
+                let mut command = hosts.command(&node.host, &["sh", "-c", INSTALL_SCRIPT, "sh", name(file)?, restart]);
                 command.stdin(fs::File::open(file).with_context(|| format!("read {}", file.display()))?);
                 command
             }
             Self::Commands { upgrade, rollback } => {
                 let mut command = Command::new("bash");
-                command.arg("-c").arg(if program == Program::New { upgrade } else { rollback });
+                command.arg("-c").arg(if binary == Binary::New { upgrade } else { rollback });
                 command.env("NODE", &node.name).env("HOST", &node.host);
                 command
             }
         };
-        output.beside_results(&mut command)?;
+        output.redirect_child_output(&mut command)?;
         match hosts::status(command).await?.code() {
             Some(0) => Ok(()),
-            Some(RUNS_OTHER) => {
+            Some(EXIT_OTHER_BINARY) => {
                 anyhow::bail!("the old version is still running after the installation; see the output above")
             }
-            Some(RUNS_NOT) => {
+            Some(EXIT_NOT_RUNNING) => {
                 anyhow::bail!("the installed version does not become ready; see `journalctl --unit konsul` on the host")
             }
             Some(_) | None => anyhow::bail!("the installation failed"),
@@ -131,9 +137,9 @@ pub(super) async fn version(file: &Path) -> anyhow::Result<String> {
     precondition::program("dpkg-deb", "dpkg", "reads the packages")?;
     let mut command = Command::new("dpkg-deb");
     command.arg("--field").arg(file).arg("Version");
-    let said = hosts::output(command).await?;
-    if !said.status.success() {
+    let text = hosts::output(command).await?;
+    if !text.status.success() {
         return Err(unmet(format!("{} is not a readable package", file.display())));
     }
-    Ok(String::from_utf8_lossy(&said.stdout).trim().to_owned())
+    Ok(String::from_utf8_lossy(&text.stdout).trim().to_owned())
 }

@@ -19,15 +19,15 @@ const VOTERS_MIN: usize = 3;
 
 /// Returns the status of the cluster, if a server answers and there is a leader.
 pub(super) async fn cluster(nodes: &Nodes) -> anyhow::Result<ClusterStatus> {
-    let answer = nodes.ask_cluster(&["--json", "cluster", "status"]).await?;
-    let status: ClusterStatus = answer.json().ok_or_else(|| precondition::no_server(&answer.text()))?;
+    let response = nodes.query_cluster(&["--json", "cluster", "status"]).await?;
+    let status: ClusterStatus = response.json().ok_or_else(|| precondition::no_server_error(&response.text()))?;
     precondition::has_leader(&status)?;
     Ok(status)
 }
 
 pub(super) async fn members(nodes: &Nodes) -> anyhow::Result<Vec<Member>> {
-    let answer = nodes.ask_cluster(&["--json", "cluster", "peers"]).await?;
-    answer.json().with_context(|| format!("the members are not known: {}", answer.text()))
+    let response = nodes.query_cluster(&["--json", "cluster", "peers"]).await?;
+    response.json().with_context(|| format!("the members are not known: {}", response.text()))
 }
 
 /// Checks that each node can be reached, and that its binary is known.
@@ -52,11 +52,11 @@ async fn has_package(node: &Node, new: &str, old: &str, hosts: &Hosts) -> anyhow
     let Node { name, host, .. } = node;
     hosts.check(host).await?;
     let query = ["dpkg-query", "--show", "--showformat=${Version}", "konsul"];
-    let said = hosts::output(hosts.command(host, &query)).await?;
-    if !said.status.success() {
+    let text = hosts::output(hosts.command(host, &query)).await?;
+    if !text.status.success() {
         return Err(unmet(format!("{name} ({host}) does not have the package konsul; use --upgrade and --rollback")));
     }
-    let runs = String::from_utf8_lossy(&said.stdout).trim().to_owned();
+    let runs = String::from_utf8_lossy(&text.stdout).trim().to_owned();
     if runs == old || runs == new {
         return Ok(());
     }
@@ -89,14 +89,14 @@ pub(super) async fn healthy(members: &[Member], nodes: &Nodes) -> anyhow::Result
             format!("{voters} voters: the cluster stops while one of them restarts; add nodes, or upgrade manually");
         return Err(unmet(text));
     }
-    let answer = nodes.ask_cluster(&["autopilot", "health"]).await?;
-    if !answer.is_yes() {
-        return Err(unmet(format!("not every node is healthy: {}; see konsulctl autopilot health", answer.text())));
+    let response = nodes.query_cluster(&["autopilot", "health"]).await?;
+    if !response.is_success() {
+        return Err(unmet(format!("not every node is healthy: {}; see konsulctl autopilot health", response.text())));
     }
-    let answer = nodes.ask_cluster(&["cluster", "compare"]).await?;
-    if !answer.is_same_state() {
+    let response = nodes.query_cluster(&["cluster", "compare"]).await?;
+    if !response.is_same_state() {
         let text =
-            format!("the nodes do not hold the same state: {}; see runbooks/corrupted-storage.md", answer.text());
+            format!("the nodes do not hold the same state: {}; see runbooks/corrupted-storage.md", response.text());
         return Err(unmet(text));
     }
     Ok(())
@@ -107,7 +107,7 @@ pub(super) async fn backup(age_max: Duration, nodes: &Nodes) -> anyhow::Result<(
     if age_max.is_zero() {
         return Ok(());
     }
-    let status: Option<BackupStatus> = nodes.ask_cluster(&["--json", "snapshot", "status"]).await?.json();
+    let status: Option<BackupStatus> = nodes.query_cluster(&["--json", "snapshot", "status"]).await?.json();
     let verified = status
         .into_iter()
         .flat_map(|status| [status.verified, status.verified_copy])

@@ -99,15 +99,18 @@ impl Drop for Hosts {
 
 /// Runs a command to its end without blocking this program's other tasks, and returns its output.
 pub(super) async fn output(command: Command) -> anyhow::Result<Output> {
-    ended(command, Command::output).await
+    run_to_completion(command, Command::output).await
 }
 
 /// Like `output`, but the command keeps its own streams.
 pub(super) async fn status(command: Command) -> anyhow::Result<ExitStatus> {
-    ended(command, Command::status).await
+    run_to_completion(command, Command::status).await
 }
 
-async fn ended<T: Send + 'static>(mut command: Command, run: fn(&mut Command) -> io::Result<T>) -> anyhow::Result<T> {
+async fn run_to_completion<T: Send + 'static>(
+    mut command: Command,
+    run: fn(&mut Command) -> io::Result<T>,
+) -> anyhow::Result<T> {
     let name = command.get_program().to_string_lossy().into_owned();
     let ended = tokio::task::spawn_blocking(move || run(&mut command)).await.context("wait for a command")?;
     ended.with_context(|| format!("run {name}"))
@@ -132,7 +135,7 @@ mod tests {
         assert!(line.starts_with("sudo -n printf "), "{line}");
         command = Command::new("sh");
         command.args(["-c", line.trim_start_matches("sudo -n ")]);
-        let said = output(command).await.expect("run");
-        assert_eq!(String::from_utf8_lossy(&said.stdout), "[a b][it's][][$HOME][two\nlines]");
+        let text = output(command).await.expect("run");
+        assert_eq!(String::from_utf8_lossy(&text.stdout), "[a b][it's][][$HOME][two\nlines]");
     }
 }

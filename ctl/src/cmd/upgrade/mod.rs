@@ -58,7 +58,7 @@ pub(crate) enum Upgrade {
 pub(crate) async fn run(upgrade: Upgrade, context: &Context) -> anyhow::Result<Exit> {
     match upgrade {
         Upgrade::Status => status(context).await,
-        Upgrade::Finalize => context.show(&ApiRequest::post("/v1/cluster/upgrade"), finalized).await,
+        Upgrade::Finalize => context.show(&ApiRequest::post("/v1/cluster/upgrade"), describe_finalize).await,
         Upgrade::Run(args) => run::run(*args, context).await,
     }
 }
@@ -75,15 +75,16 @@ struct Versions {
 async fn status(context: &Context) -> anyhow::Result<Exit> {
     let servers = context.client.get("/v1/cluster/upgrade").await?;
     let hosts = context.client.get(Path::new("/v1/cluster/nodes").flag("stale", true)).await;
-    let agents = hosts.map_or_else(|error| Agents::Unknown(format!("{error:#}")), Agents::among);
+    let agents = hosts.map_or_else(|error| Agents::Unknown(format!("{error:#}")), Agents::from_hosts);
     let versions = Versions { servers, agents };
     context.output.result(&versions, || {
-        let parts = [Some(head(&versions.servers)), Some(members(&versions.servers.members)), versions.agents.text()];
+        let parts =
+            [Some(summary(&versions.servers)), Some(members(&versions.servers.members)), versions.agents.text()];
         parts.into_iter().flatten().collect::<Vec<_>>().join("\n\n")
     })
 }
 
-fn head(status: &UpgradeStatus) -> String {
+fn summary(status: &UpgradeStatus) -> String {
     let mut pairs = vec![("Cluster version", status.cluster_version.to_string())];
     if status.newest == status.cluster_version {
         pairs.push(("To finalize", "nothing".to_owned()));
@@ -111,7 +112,7 @@ fn members(members: &[UpgradeMember]) -> String {
     output::table(&["NODE", "ID", "VOTER", "VERSION", "UNDERSTANDS", ""], members.iter().map(row))
 }
 
-fn finalized(FinalizeResponse { from, to }: &FinalizeResponse) -> String {
+fn describe_finalize(FinalizeResponse { from, to }: &FinalizeResponse) -> String {
     if from == to {
         format!("The cluster is at version {to} already: nothing to finalize.")
     } else {

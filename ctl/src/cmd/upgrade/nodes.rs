@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::process::{Command, Output, Stdio};
 
 /// Timeouts of queries about the whole cluster, and about one node.
-const OF_CLUSTER: &str = "30s";
-const OF_NODE: &str = "10s";
+const CLUSTER_TIMEOUT: &str = "30s";
+const NODE_TIMEOUT: &str = "10s";
 /// This path refers to the inode of the running binary, because an upgrade may replace the file meanwhile.
-const MYSELF: &str = "/proc/self/exe";
+const OWN_BINARY: &str = "/proc/self/exe";
 /// Parts of the responses of binaries that are too old to compare states.
 const CANNOT_COMPARE: [&str; 2] = ["states can be compared from version", " 404 Not Found to POST /v1/cluster/compare"];
 
@@ -25,7 +25,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) fn of(member: &Member) -> Self {
+    pub(super) fn from_member(member: &Member) -> Self {
         let host = member.rpc.rsplit_once(':').map_or(member.rpc.as_str(), |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         Self { name: member.name.clone(), host, http: member.http.clone() }
@@ -40,15 +40,15 @@ pub(super) struct Nodes {
     /// `None` if each node is queried over HTTP.
     pub(super) hosts: Option<Hosts>,
     /// The host that answers queries about the cluster in place of `servers`.
-    pub(super) via: Option<String>,
+    pub(super) via_host: Option<String>,
 }
 
 /// The output and the exit code of a query.
 #[derive(Debug)]
-pub(super) struct Answer(Output);
+pub(super) struct QueryOutput(Output);
 
-impl Answer {
-    pub(super) fn is_yes(&self) -> bool {
+impl QueryOutput {
+    pub(super) fn is_success(&self) -> bool {
         self.0.status.success()
     }
 
@@ -65,47 +65,47 @@ impl Answer {
 
     /// Returns the parsed output of a query with --json, or `None` if the query failed or printed something else.
     pub(super) fn json<T: DeserializeOwned>(&self) -> Option<T> {
-        if self.is_yes() { serde_json::from_slice(&self.0.stdout).ok() } else { None }
+        if self.is_success() { serde_json::from_slice(&self.0.stdout).ok() } else { None }
     }
 
     /// Returns whether the states are the same, or a binary is too old to compare them.
     pub(super) fn is_same_state(&self) -> bool {
         let text = self.text();
-        self.is_yes() || CANNOT_COMPARE.iter().any(|words| text.contains(words))
+        self.is_success() || CANNOT_COMPARE.iter().any(|words| text.contains(words))
     }
 }
 
 impl Nodes {
     /// Queries the cluster as a whole.
-    pub(super) async fn ask_cluster(&self, question: &[&str]) -> anyhow::Result<Answer> {
-        match (&self.hosts, &self.via) {
-            (Some(hosts), Some(via)) => over_ssh(hosts, via, OF_CLUSTER, question).await,
-            _ => over_http(&self.servers, OF_CLUSTER, question).await,
+    pub(super) async fn query_cluster(&self, args: &[&str]) -> anyhow::Result<QueryOutput> {
+        match (&self.hosts, &self.via_host) {
+            (Some(hosts), Some(via)) => query_over_ssh(hosts, via, CLUSTER_TIMEOUT, args).await,
+            _ => query_over_http(&self.servers, CLUSTER_TIMEOUT, args).await,
         }
     }
 
-    pub(super) async fn ask(&self, node: &Node, question: &[&str]) -> anyhow::Result<Answer> {
+    pub(super) async fn query(&self, node: &Node, args: &[&str]) -> anyhow::Result<QueryOutput> {
         match &self.hosts {
-            Some(hosts) => over_ssh(hosts, &node.host, OF_NODE, question).await,
-            None => over_http(&node.http, OF_NODE, question).await,
+            Some(hosts) => query_over_ssh(hosts, &node.host, NODE_TIMEOUT, args).await,
+            None => query_over_http(&node.http, NODE_TIMEOUT, args).await,
         }
     }
 
     /// Returns whether the node is ready and reports all others as healthy.
     pub(super) async fn is_healthy(&self, node: &Node) -> anyhow::Result<bool> {
-        Ok(self.ask(node, &["health", "--ready"]).await?.is_yes()
-            && self.ask(node, &["autopilot", "health"]).await?.is_yes())
+        Ok(self.query(node, &["health", "--ready"]).await?.is_success()
+            && self.query(node, &["autopilot", "health"]).await?.is_success())
     }
 }
 
-async fn over_ssh(hosts: &Hosts, host: &str, timeout: &str, question: &[&str]) -> anyhow::Result<Answer> {
+async fn query_over_ssh(hosts: &Hosts, host: &str, timeout: &str, args: &[&str]) -> anyhow::Result<QueryOutput> {
     // The node of that host is named explicitly, because environment variables there may name another cluster.
-    let program = ["konsulctl", "--server", "unix:///run/konsul/admin.sock", "--timeout", timeout];
-    hosts::output(hosts.command(host, &[&program, question].concat())).await.map(Answer)
+    let binary = ["konsulctl", "--server", "unix:///run/konsul/admin.sock", "--timeout", timeout];
+    hosts::output(hosts.command(host, &[&binary, args].concat())).await.map(QueryOutput)
 }
 
-async fn over_http(servers: &str, timeout: &str, question: &[&str]) -> anyhow::Result<Answer> {
-    let mut command = Command::new(MYSELF);
-    command.args(["--server", servers, "--timeout", timeout]).args(question).stdin(Stdio::null());
-    hosts::output(command).await.map(Answer)
+async fn query_over_http(servers: &str, timeout: &str, args: &[&str]) -> anyhow::Result<QueryOutput> {
+    let mut command = Command::new(OWN_BINARY);
+    command.args(["--server", servers, "--timeout", timeout]).args(args).stdin(Stdio::null());
+    hosts::output(command).await.map(QueryOutput)
 }

@@ -5,7 +5,7 @@ use konsul_api::cluster::{Member, Role};
 use serde::Serialize;
 
 /// The first node is watched this many times as long as the others.
-const FIRST: u64 = 4;
+const FIRST_SOAK_FACTOR: u64 = 4;
 
 /// The upgrade of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -20,13 +20,17 @@ pub(super) struct NodeUpgrade {
 
 /// Returns the nodes sorted by name, with the leader last, or `None` if there is no leader. The first one is watched for the whole
 /// `soak_s`.
-pub(super) fn turns(members: &[Member], soak_s: u64, is_done: impl Fn(&str) -> bool) -> Option<Vec<NodeUpgrade>> {
+pub(super) fn upgrade_order(
+    members: &[Member],
+    soak_s: u64,
+    is_done: impl Fn(&str) -> bool,
+) -> Option<Vec<NodeUpgrade>> {
     let mut members: Vec<&Member> = members.iter().collect();
     members.iter().find(|member| member.role == Role::Leader)?;
     members.sort_by_key(|member| (member.role == Role::Leader, member.name.clone()));
     let turn = |(at, member): (usize, &&Member)| NodeUpgrade {
-        node: Node::of(member),
-        soak_s: if at == 0 { soak_s } else { soak_s / FIRST },
+        node: Node::from_member(member),
+        soak_s: if at == 0 { soak_s } else { soak_s / FIRST_SOAK_FACTOR },
         done: is_done(&member.name),
     };
     Some(members.iter().enumerate().map(turn).collect())
@@ -34,7 +38,7 @@ pub(super) fn turns(members: &[Member], soak_s: u64, is_done: impl Fn(&str) -> b
 
 #[cfg(test)]
 mod tests {
-    use super::turns;
+    use super::upgrade_order;
     use konsul_api::cluster::Member;
     use serde_json::json;
 
@@ -47,10 +51,10 @@ mod tests {
     #[test]
     fn the_leader_is_upgraded_last_and_the_first_node_is_watched_for_longest() {
         let members = [member("n1", "leader"), member("n3", "follower"), member("n2", "follower")];
-        let turns = turns(&members, 60, |node| node == "n3").expect("there is a leader");
+        let turns = upgrade_order(&members, 60, |node| node == "n3").expect("there is a leader");
         let found: Vec<_> = turns.iter().map(|turn| (turn.node.name.as_str(), turn.soak_s, turn.done)).collect();
         assert_eq!(found, [("n2", 60, false), ("n3", 15, true), ("n1", 15, false)]);
         assert_eq!(turns[0].node.host, "::1");
-        assert_eq!(super::turns(&members[1..], 60, |_| false), None);
+        assert_eq!(upgrade_order(&members[1..], 60, |_| false), None);
     }
 }

@@ -4,7 +4,7 @@
 
 use crate::{
     exit::unmet,
-    file::{self, WholeFile},
+    file::{self, AtomicFile},
 };
 use std::{fs, io, path::PathBuf};
 
@@ -15,12 +15,12 @@ const DONE: &str = "done ";
 pub(super) struct ProgressFile {
     path: PathBuf,
     /// The first line, which identifies the cluster and the upgrade.
-    head: String,
+    header: String,
     done: Vec<String>,
 }
 
 /// Returns the default path of the file.
-pub(super) fn usual_path(cluster_id: &str) -> anyhow::Result<PathBuf> {
+pub(super) fn default_path(cluster_id: &str) -> anyhow::Result<PathBuf> {
     let dir = file::state_home()
         .ok_or_else(|| unmet("neither XDG_STATE_HOME nor HOME is set; specify a file with --state"))?;
     Ok(dir.join(format!("konsul-rolling-upgrade-{cluster_id}")))
@@ -39,23 +39,23 @@ impl ProgressFile {
             return Err(unmet(format!("{shown} cannot be written by {user}; use another file with --state")));
         }
         // The cluster is included, because a node of the same name in another cluster is another node.
-        let head = format!("{cluster_id} {upgrade}");
+        let header = format!("{cluster_id} {upgrade}");
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(Self { path, head, done: Vec::new() });
+                return Ok(Self { path, header, done: Vec::new() });
             }
             Err(error) => return Err(unmet(format!("read {shown}: {error}; use another file with --state"))),
         };
         let mut lines = text.lines();
         let begun = lines.next().unwrap_or_default();
-        if begun != head {
+        if begun != header {
             return Err(unmet(format!(
                 "another upgrade is in progress, of cluster {begun}: complete it first, or remove {shown}"
             )));
         }
         let done = lines.filter_map(|line| line.strip_prefix(DONE)).map(str::to_owned).collect();
-        Ok(Self { path, head, done })
+        Ok(Self { path, header, done })
     }
 
     pub(super) fn is_done(&self, node: &str) -> bool {
@@ -63,7 +63,7 @@ impl ProgressFile {
     }
 
     /// Returns whether at least one node runs the new binary.
-    pub(super) fn has_done(&self) -> bool {
+    pub(super) fn is_any_done(&self) -> bool {
         !self.done.is_empty()
     }
 
@@ -82,9 +82,9 @@ impl ProgressFile {
     }
 
     fn write(&self) -> anyhow::Result<()> {
-        let mut text = format!("{}\n", self.head);
+        let mut text = format!("{}\n", self.header);
         text.extend(self.done.iter().map(|node| format!("{DONE}{node}\n")));
-        WholeFile::save(self.path.clone(), text.as_bytes())
+        AtomicFile::save(self.path.clone(), text.as_bytes())
     }
 
     /// Removes the file after the upgrade is complete or fully rolled back.
@@ -96,7 +96,7 @@ impl ProgressFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::{Exit, Stopped};
+    use crate::exit::{Exit, ExitError};
 
     #[test]
     fn an_interrupted_upgrade_continues_and_another_one_is_refused() {
@@ -108,12 +108,12 @@ mod tests {
         first.add("n2").expect("write");
         assert_eq!(fs::read_to_string(&path).expect("read"), "c package new.deb 12\ndone n2\n");
         let again = open("c", "package new.deb 12").expect("the same upgrade");
-        assert!(again.is_done("n2") && !again.is_done("n1") && again.has_done());
+        assert!(again.is_done("n2") && !again.is_done("n1") && again.is_any_done());
         for (cluster, upgrade) in [("d", "package new.deb 12"), ("c", "package newer.deb 34")] {
             let error = open(cluster, upgrade).expect_err("another upgrade");
-            assert_eq!(error.downcast_ref::<Stopped>().map(|stopped| stopped.exit), Some(Exit::Precondition));
+            assert_eq!(error.downcast_ref::<ExitError>().map(|stopped| stopped.exit), Some(Exit::Precondition));
         }
         again.remove().expect("remove");
-        assert!(!open("d", "package newer.deb 34").expect("nothing is left").has_done());
+        assert!(!open("d", "package newer.deb 34").expect("nothing is left").is_any_done());
     }
 }

@@ -2,18 +2,18 @@
 
 use super::{
     agents::Agents,
-    change::{Change, Program, Programs},
+    change::{Binary, Change, InstallArgs},
     checks,
     hosts::{Hosts, Login},
     nodes::{Node, Nodes},
-    plan::{NodeUpgrade, turns},
+    plan::{NodeUpgrade, upgrade_order},
     progress_file::{self, ProgressFile},
 };
 use crate::{
     context::Context,
     duration,
-    exit::{Exit, Stopped},
-    interrupt::Stop,
+    exit::{Exit, ExitError},
+    interrupt::StopSignals,
     prompt,
 };
 use konsul_api::cluster::ClusterStatus;
@@ -25,16 +25,16 @@ use std::{
 use tokio::time::sleep;
 
 /// Interval between health checks of a node.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time for which a healthy node may fail to answer before it counts as unhealthy.
-const MISSED: Duration = Duration::from_secs(5);
+const UNHEALTHY_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// `konsulctl upgrade run`.
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true)]
 pub(crate) struct Run {
     #[command(flatten)]
-    programs: Programs,
+    programs: InstallArgs,
     /// With packages: host of any node, which is queried about the cluster [default: the servers of --server]
     #[arg(long, value_name = "HOST", requires = "package")]
     via: Option<String>,
@@ -73,8 +73,8 @@ struct Upgrade<'a> {
     change: Change,
     nodes: Nodes,
     progress: ProgressFile,
-    turns: Vec<NodeUpgrade>,
-    gate: Duration,
+    order: Vec<NodeUpgrade>,
+    health_timeout: Duration,
     context: &'a Context,
 }
 
@@ -91,12 +91,12 @@ pub(super) async fn run(run: Run, context: &Context) -> anyhow::Result<Exit> {
         anyhow::bail!("not confirmed; nothing was changed");
     }
     // Signals are handled only from here on. Before, a signal ends the program at once, also while it waits for a confirmation.
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignals::listen()?;
     tokio::select! {
-        done = Box::pin(upgrade.all()) => done,
+        done = Box::pin(upgrade.upgrade_all()) => done,
         // Returning closes the connections to the hosts.
-        () = stop.asked() => {
-            Err(Stopped::because(Exit::Interrupted, "interrupted; the same command continues where this run stopped"))
+        () = stop.recv() => {
+            Err(ExitError::with_code(Exit::Interrupted, "interrupted; the same command continues where this run stopped"))
         }
     }
 }
@@ -104,7 +104,7 @@ pub(super) async fn run(run: Run, context: &Context) -> anyhow::Result<Exit> {
 impl<'a> Upgrade<'a> {
     /// Checks all preconditions, ordered so that each check can rely on the previous ones.
     async fn prepare(run: Run, context: &'a Context) -> anyhow::Result<Self> {
-        let change = Change::of(run.programs)?;
+        let change = Change::from_args(run.programs)?;
         let hosts = match change {
             Change::Packages { .. } => Some(Hosts::new(run.login)?),
             Change::Commands { .. } => None,
@@ -113,32 +113,33 @@ impl<'a> Upgrade<'a> {
             hosts.check(via).await?;
         }
         let servers: Vec<String> = context.client.servers().iter().map(ToString::to_string).collect();
-        let nodes = Nodes { servers: servers.join(","), hosts, via: run.via };
+        let nodes = Nodes { servers: servers.join(","), hosts, via_host: run.via };
         let cluster_id = checks::cluster(&nodes).await?.cluster_id;
-        let path = run.state.map_or_else(|| progress_file::usual_path(&cluster_id), Ok)?;
+        let path = run.state.map_or_else(|| progress_file::default_path(&cluster_id), Ok)?;
         let progress = ProgressFile::open(path, &cluster_id, &change.id()?)?;
         let members = checks::members(&nodes).await?;
-        let turns = turns(&members, run.soak.as_secs(), |node| progress.is_done(node));
-        let leaderless = || Stopped::because(Exit::Leaderless, "the cluster has no leader; see runbooks/no-leader.md");
-        let turns = turns.ok_or_else(leaderless)?;
-        let all: Vec<&Node> = turns.iter().map(|turn| &turn.node).collect();
+        let order = upgrade_order(&members, run.soak.as_secs(), |node| progress.is_done(node));
+        let leaderless =
+            || ExitError::with_code(Exit::Leaderless, "the cluster has no leader; see runbooks/no-leader.md");
+        let order = order.ok_or_else(leaderless)?;
+        let all: Vec<&Node> = order.iter().map(|turn| &turn.node).collect();
         checks::reachable(&all, &change, &nodes).await?;
         checks::healthy(&members, &nodes).await?;
         checks::backup(run.backup_age, &nodes).await?;
-        Ok(Self { change, nodes, progress, turns, gate: run.gate, context })
+        Ok(Self { change, nodes, progress, order, health_timeout: run.gate, context })
     }
 
     /// Upgrades every node that does not run the new binary yet.
-    async fn all(&mut self) -> anyhow::Result<Exit> {
+    async fn upgrade_all(&mut self) -> anyhow::Result<Exit> {
         self.progress.begin()?;
-        for turn in self.turns.clone().iter().filter(|turn| !turn.done) {
-            self.take(turn).await?;
+        for turn in self.order.clone().iter().filter(|turn| !turn.done) {
+            self.upgrade_node(turn).await?;
         }
         self.progress.remove()?;
         self.show_agents().await?;
         let text = "all servers run the new version. To complete the upgrade, run konsulctl upgrade finalize. Older \
                     binaries cannot run afterwards";
-        self.context.output.step("upgraded", &self.turns, || text.to_owned())?;
+        self.context.output.step("upgraded", &self.order, || text.to_owned())?;
         Ok(Exit::Done)
     }
 
@@ -146,9 +147,9 @@ impl<'a> Upgrade<'a> {
     fn show_plan(&self, dry_run: bool) -> anyhow::Result<()> {
         let output = self.context.output;
         if output.is_json() {
-            return output.step("plan", &self.turns, String::new);
+            return output.step("plan", &self.order, String::new);
         }
-        for NodeUpgrade { node: Node { name, host, .. }, soak_s, done } in &self.turns {
+        for NodeUpgrade { node: Node { name, host, .. }, soak_s, done } in &self.order {
             match (done, dry_run) {
                 (true, _) => output.line(format!("{name} already runs the new version"))?,
                 (false, true) => output.line(format!("would upgrade {name} ({host}) and watch it for {soak_s} s"))?,
@@ -160,46 +161,46 @@ impl<'a> Upgrade<'a> {
 
     /// Names the agents, because the operator has to upgrade them.
     async fn show_agents(&self) -> anyhow::Result<()> {
-        let answer = self.nodes.ask_cluster(&["--json", "nodes"]).await?;
-        let agents = answer.json().map_or_else(|| Agents::Unknown(answer.text()), Agents::among);
+        let response = self.nodes.query_cluster(&["--json", "nodes"]).await?;
+        let agents = response.json().map_or_else(|| Agents::Unknown(response.text()), Agents::from_hosts);
         let Some(versions) = agents.text() else { return Ok(()) };
         let text = || format!("This command does not upgrade agents; install the package on their hosts:\n{versions}");
         self.context.output.step("agents", &agents, text)
     }
 
-    fn say(&self, step: &str, node: &Node, detail: &str) -> anyhow::Result<()> {
+    fn report(&self, step: &str, node: &Node, detail: &str) -> anyhow::Result<()> {
         let event = Event { node: &node.name, detail };
         self.context.output.step(step, &event, || format!("{}: {detail}", node.name))
     }
 
     /// Upgrades one node. An error ends the whole upgrade.
-    async fn take(&mut self, turn: &NodeUpgrade) -> anyhow::Result<()> {
+    async fn upgrade_node(&mut self, turn: &NodeUpgrade) -> anyhow::Result<()> {
         let node = &turn.node;
-        self.say("turn", node, "its turn")?;
+        self.report("turn", node, "its turn")?;
         self.hand_over(node).await?;
-        self.await_dispensable(node).await?;
+        self.wait_until_restartable(node).await?;
         let soak = Duration::from_secs(turn.soak_s);
-        let why = match self.put(Program::New, node, soak).await {
+        let why = match self.install(Binary::New, node, soak).await {
             Ok(()) => return self.finish(node),
             Err(why) => why,
         };
         let name = &node.name;
         self.context.output.error(&format!("{name}: {why:#}; rolling it back"));
-        if let Err(why) = self.put(Program::Old, node, Duration::ZERO).await {
+        if let Err(why) = self.install(Binary::Old, node, Duration::ZERO).await {
             let text = format!(
                 "{name} is not healthy with the old version either ({why:#}); do not change another node, and see \
                  runbooks/rolling-upgrade.md"
             );
-            return Err(Stopped::because(Exit::Partial, text));
+            return Err(ExitError::with_code(Exit::Partial, text));
         }
-        if !self.progress.has_done() {
+        if !self.progress.is_any_done() {
             self.progress.remove()?;
         }
         let text = format!(
             "{name} runs the old version again and is healthy; no other node was changed. Find the cause before you \
              start again"
         );
-        Err(Stopped::because(Exit::RolledBack, text))
+        Err(ExitError::with_code(Exit::RolledBack, text))
     }
 
     fn finish(&mut self, node: &Node) -> anyhow::Result<()> {
@@ -210,90 +211,94 @@ impl<'a> Upgrade<'a> {
             );
             self.context.output.error(&text);
         }
-        self.say("done", node, "runs the new version and is healthy")
+        self.report("done", node, "runs the new version and is healthy")
     }
 
     /// Transfers leadership to another node if this one is the leader.
     async fn hand_over(&self, node: &Node) -> anyhow::Result<()> {
-        let mut others = self.turns.iter().map(|turn| &turn.node.name).filter(|other| **other != node.name);
+        let mut others = self.order.iter().map(|turn| &turn.node.name).filter(|other| **other != node.name);
         // A transfer that has timed out may still succeed, or end in an election.
         while self.is_leader(node).await? {
             let Some(other) = others.next() else {
-                return Err(self.given_up(format!("{} did not transfer leadership; it was not changed", node.name)));
+                return Err(self.abort_error(format!("{} did not transfer leadership; it was not changed", node.name)));
             };
-            let answer = self.nodes.ask(node, &["cluster", "transfer-leadership", "--to", other]).await?;
-            if answer.is_yes() {
-                return self.say("leadership", node, &answer.text());
+            let response = self.nodes.query(node, &["cluster", "transfer-leadership", "--to", other]).await?;
+            if response.is_success() {
+                return self.report("leadership", node, &response.text());
             }
-            self.context.output.note(&answer.text());
+            self.context.output.note(&response.text());
         }
         Ok(())
     }
 
     async fn is_leader(&self, node: &Node) -> anyhow::Result<bool> {
-        let status: Option<ClusterStatus> = self.nodes.ask(node, &["--json", "cluster", "status"]).await?.json();
+        let status: Option<ClusterStatus> = self.nodes.query(node, &["--json", "cluster", "status"]).await?.json();
         Ok(status.and_then(|status| status.leader).is_some_and(|leader| leader.name == node.name))
     }
 
-    async fn await_dispensable(&self, node: &Node) -> anyhow::Result<()> {
+    async fn wait_until_restartable(&self, node: &Node) -> anyhow::Result<()> {
         let _busy =
-            self.context.output.busy(format!("{}: waiting until the cluster can continue without it", node.name));
-        let wait = format!("{}s", self.gate.as_secs());
-        let answer = self.nodes.ask(node, &["cluster", "can-restart", "--wait", &wait]).await?;
-        if answer.is_yes() {
-            return self.say("can-restart", node, &answer.text());
+            self.context.output.spinner(format!("{}: waiting until the cluster can continue without it", node.name));
+        let wait = format!("{}s", self.health_timeout.as_secs());
+        let response = self.nodes.query(node, &["cluster", "can-restart", "--wait", &wait]).await?;
+        if response.is_success() {
+            return self.report("can-restart", node, &response.text());
         }
         let text =
-            format!("the cluster cannot continue without {}, which was not changed: {}", node.name, answer.text());
-        Err(self.given_up(text))
+            format!("the cluster cannot continue without {}, which was not changed: {}", node.name, response.text());
+        Err(self.abort_error(text))
     }
 
-    fn given_up(&self, text: String) -> anyhow::Error {
-        if self.progress.has_done() {
+    fn abort_error(&self, text: String) -> anyhow::Error {
+        if self.progress.is_any_done() {
             let text =
                 format!("{text}; some nodes run the new version: solve the problem, then run this command again");
-            return Stopped::because(Exit::Partial, text);
+            return ExitError::with_code(Exit::Partial, text);
         }
         anyhow::Error::msg(text)
     }
 
     /// Installs a binary on the node, and checks that the node stays healthy for the time `soak`.
-    async fn put(&self, program: Program, node: &Node, soak: Duration) -> anyhow::Result<()> {
-        self.change.put(program, node, &self.nodes, self.context.output).await?;
-        let busy = self.context.output.busy(format!("{}: waiting until it is healthy", node.name));
-        if !self.is_healthy_within(self.gate, node).await? {
-            let (gate, why) = (self.gate.as_secs(), self.complaint(node).await?);
+    async fn install(&self, binary: Binary, node: &Node, soak: Duration) -> anyhow::Result<()> {
+        self.change.install(binary, node, &self.nodes, self.context.output).await?;
+        let busy = self.context.output.spinner(format!("{}: waiting until it is healthy", node.name));
+        if !self.is_healthy_within(self.health_timeout, node).await? {
+            let (gate, why) = (self.health_timeout.as_secs(), self.reported_problems(node).await?);
             anyhow::bail!("it is not healthy after {gate} s: {why}");
         }
         busy.set_message(format!("{}: watching it for {soak:?}", node.name));
         let end = Instant::now() + soak;
         while Instant::now() < end {
-            sleep(2 * LOOK).await;
+            sleep(2 * POLL_INTERVAL).await;
             // A single missed response does not make the node unhealthy.
-            if !self.is_healthy_within(MISSED, node).await? {
-                anyhow::bail!("it was healthy, but no longer is: {}", self.complaint(node).await?);
+            if !self.is_healthy_within(UNHEALTHY_THRESHOLD, node).await? {
+                anyhow::bail!("it was healthy, but no longer is: {}", self.reported_problems(node).await?);
             }
         }
-        let answer = self.nodes.ask(node, &["cluster", "compare"]).await?;
-        anyhow::ensure!(answer.is_same_state(), "its state differs from that of the other nodes: {}", answer.text());
+        let response = self.nodes.query(node, &["cluster", "compare"]).await?;
+        anyhow::ensure!(
+            response.is_same_state(),
+            "its state differs from that of the other nodes: {}",
+            response.text()
+        );
         Ok(())
     }
 
-    async fn is_healthy_within(&self, patience: Duration, node: &Node) -> anyhow::Result<bool> {
-        let end = Instant::now() + patience;
+    async fn is_healthy_within(&self, timeout: Duration, node: &Node) -> anyhow::Result<bool> {
+        let end = Instant::now() + timeout;
         while !self.nodes.is_healthy(node).await? {
             if Instant::now() >= end {
                 return Ok(false);
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(true)
     }
 
     /// Returns the problems that the node reports.
-    async fn complaint(&self, node: &Node) -> anyhow::Result<String> {
-        let ready = self.nodes.ask(node, &["health", "--ready"]).await?;
-        let health = self.nodes.ask(node, &["autopilot", "health"]).await?;
+    async fn reported_problems(&self, node: &Node) -> anyhow::Result<String> {
+        let ready = self.nodes.query(node, &["health", "--ready"]).await?;
+        let health = self.nodes.query(node, &["autopilot", "health"]).await?;
         Ok(format!("{} {}", ready.text(), health.text()))
     }
 }

@@ -1,9 +1,9 @@
 //! Runs the command that handles a state.
 
 use crate::{
-    child::{Child, Ended},
+    child::{Child, ChildOutcome},
     exit::code_of,
-    interrupt::Stop,
+    interrupt::StopSignals,
 };
 use anyhow::Context as _;
 use rustix::process::{Signal, kill_process};
@@ -16,26 +16,31 @@ use std::{
 use tokio::time::{Instant, sleep_until};
 
 /// Time between SIGTERM and SIGKILL, if the watch ends while the command runs.
-const GRACE: Duration = Duration::from_secs(10);
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Runs the command to its end. If the watch is asked to end, the command is terminated, and its end is awaited.
-pub(super) async fn run(command: &[OsString], state: &[u8], index: u64, stop: &mut Stop) -> anyhow::Result<Ended> {
+pub(super) async fn run(
+    command: &[OsString],
+    state: &[u8],
+    index: u64,
+    stop: &mut StopSignals,
+) -> anyhow::Result<ChildOutcome> {
     let mut child = start(command, state, index)?;
     let mut stopped: Option<Instant> = None;
     loop {
-        let kill_at = stopped.map_or_else(Instant::now, |stopped| stopped + GRACE);
+        let kill_at = stopped.map_or_else(Instant::now, |stopped| stopped + GRACE_PERIOD);
         tokio::select! {
-            status = child.ended() => {
+            status = child.wait() => {
                 let code = code_of(status?);
-                return Ok(if stopped.is_some() { Ended::Stopped } else { Ended::With(code) });
+                return Ok(if stopped.is_some() { ChildOutcome::Stopped } else { ChildOutcome::Exited(code) });
             }
-            () = stop.asked(), if stopped.is_none() => {
+            () = stop.recv(), if stopped.is_none() => {
                 // An error means that the command has just ended.
                 let _ = kill_process(child.pid(), Signal::TERM);
                 stopped = Some(Instant::now());
             }
             // The command is killed when `child` is dropped.
-            () = sleep_until(kill_at), if stopped.is_some() => return Ok(Ended::Stopped),
+            () = sleep_until(kill_at), if stopped.is_some() => return Ok(ChildOutcome::Stopped),
         }
     }
 }

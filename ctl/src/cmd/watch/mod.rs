@@ -7,12 +7,12 @@ mod handler;
 
 use super::discovery;
 use crate::{
-    child::Ended,
+    child::ChildOutcome,
     context::Context,
     duration,
     exit::Exit,
     feed::{Body, Feed, decoded},
-    interrupt::Stop,
+    interrupt::StopSignals,
     path::Path,
 };
 use anyhow::Context as _;
@@ -21,8 +21,8 @@ use std::{ffi::OsString, time::Duration};
 use tokio::time::{sleep, timeout};
 
 /// Pause before the command runs again for the same state after a failure.
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// `konsulctl watch …`.
 #[derive(Debug, clap::Args)]
@@ -43,19 +43,19 @@ To run a watch as a service, put these two lines into /etc/konsul/watch-NAME.con
   COMMAND=/usr/local/bin/write-backends")]
 pub(crate) struct Watch {
     #[command(subcommand)]
-    what: What,
+    what: Target,
 }
 
 /// The watched objects.
 #[derive(Debug, clap::Subcommand)]
-enum What {
+enum Target {
     /// A key; the command reads its entry, or null if the key does not exist
     Key {
         /// The key
         #[arg(value_name = "KEY")]
         key: String,
         #[command(flatten)]
-        runs: Runs,
+        runs: HandlerArgs,
     },
     /// All keys that start with a prefix
     Prefix {
@@ -63,7 +63,7 @@ enum What {
         #[arg(value_name = "PREFIX")]
         prefix: String,
         #[command(flatten)]
-        runs: Runs,
+        runs: HandlerArgs,
     },
     /// The instances of a service, with their hosts and checks
     Service {
@@ -77,25 +77,25 @@ enum What {
         #[arg(long, value_name = "TAG")]
         tag: Option<String>,
         #[command(flatten)]
-        runs: Runs,
+        runs: HandlerArgs,
     },
     /// The names of all services, with their tags
-    Services(Runs),
+    Services(HandlerArgs),
     /// All hosts of the catalog
-    Nodes(Runs),
+    Nodes(HandlerArgs),
     /// All checks, or those in one state
     Checks {
         /// Only checks in this state
         #[arg(long, value_name = "STATE", default_value = "any")]
         state: discovery::State,
         #[command(flatten)]
-        runs: Runs,
+        runs: HandlerArgs,
     },
 }
 
 /// The command, and the times when it runs.
 #[derive(Debug, clap::Args)]
-struct Runs {
+struct HandlerArgs {
     /// End after the first run, with the exit code of the command
     #[arg(long)]
     once: bool,
@@ -111,19 +111,19 @@ struct Runs {
 }
 
 /// Converts a response to the input of the command.
-type Form = fn(Body) -> anyhow::Result<Vec<u8>>;
+type InputEncoder = fn(Body) -> anyhow::Result<Vec<u8>>;
 
-impl What {
-    fn parts(&self) -> (Path, Form, &Runs) {
+impl Target {
+    fn parts(&self) -> (Path, InputEncoder, &HandlerArgs) {
         match self {
-            What::Key { key, runs } => (Path::kv(key), one_entry, runs),
-            What::Prefix { prefix, runs } => (Path::kv(prefix).flag("recurse", true), list, runs),
-            What::Service { name, passing, tag, runs } => {
+            Target::Key { key, runs } => (Path::kv(key), one_entry, runs),
+            Target::Prefix { prefix, runs } => (Path::kv(prefix).flag("recurse", true), list, runs),
+            Target::Service { name, passing, tag, runs } => {
                 (discovery::instances(name, *passing, tag.as_deref()), list, runs)
             }
-            What::Services(runs) => (Path::new("/v1/catalog/services"), list, runs),
-            What::Nodes(runs) => (Path::new("/v1/catalog/nodes"), list, runs),
-            What::Checks { state, runs } => (state.path(), list, runs),
+            Target::Services(runs) => (Path::new("/v1/catalog/services"), list, runs),
+            Target::Nodes(runs) => (Path::new("/v1/catalog/nodes"), list, runs),
+            Target::Checks { state, runs } => (state.path(), list, runs),
         }
     }
 }
@@ -141,28 +141,28 @@ fn one_entry(body: Body) -> anyhow::Result<Vec<u8>> {
 
 pub(crate) async fn run(watch: &Watch, context: &Context) -> anyhow::Result<Exit> {
     let (path, form, runs) = watch.what.parts();
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignals::listen()?;
     let feed = Feed::new(vec![path], context);
-    let mut feed = if runs.partial { feed } else { feed.whole() };
+    let mut feed = if runs.partial { feed } else { feed.require_unfiltered() };
     // If no server can be reached at the start, the watch fails: the address is probably wrong, and systemd restarts a service anyway.
     let mut first = tokio::select! {
-        () = stop.asked() => return Ok(Exit::Done),
+        () = stop.recv() => return Ok(Exit::Done),
         first = feed.read() => first?,
     };
     let mut state = form(first.swap_remove(0))?;
     let mut handled: Option<Vec<u8>> = None;
-    let mut retry = RETRY_MIN;
+    let mut retry = RETRY_DELAY_MIN;
     loop {
         if handled.as_ref() != Some(&state) {
             let ended = handler::run(&runs.command, &state, feed.index(), &mut stop).await?;
             match ended {
-                Ended::Stopped => return Ok(Exit::Done),
-                Ended::With(code) if runs.once => return Ok(Exit::OfCommand(code)),
-                Ended::With(0) => {
+                ChildOutcome::Stopped => return Ok(Exit::Done),
+                ChildOutcome::Exited(code) if runs.once => return Ok(Exit::ChildCode(code)),
+                ChildOutcome::Exited(0) => {
                     handled = Some(std::mem::take(&mut state));
-                    retry = RETRY_MIN;
+                    retry = RETRY_DELAY_MIN;
                 }
-                Ended::With(code) => {
+                ChildOutcome::Exited(code) => {
                     handled = None;
                     let name = runs.command[0].to_string_lossy();
                     context.output.note(&format!("{name} ended with code {code}; it runs again in {retry:?}"));
@@ -176,14 +176,14 @@ pub(crate) async fn run(watch: &Watch, context: &Context) -> anyhow::Result<Exit
                 changed?;
             }
             sleep(runs.settle).await;
-            feed.read_patiently().await
+            feed.read_with_retry().await
         };
         let mut bodies = tokio::select! {
-            () = stop.asked() => return Ok(Exit::Done),
+            () = stop.recv() => return Ok(Exit::Done),
             bodies = next => bodies?,
         };
         if handled.is_none() {
-            retry = (retry * 2).min(RETRY_MAX);
+            retry = (retry * 2).min(RETRY_DELAY_MAX);
         }
         state = form(bodies.swap_remove(0))?;
     }
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_reads_one_entry_of_a_key_and_null_of_none() {
+    fn a_handler_receives_the_entry_of_a_key_or_null() {
         let listed = br#"[{"LockIndex":0,"Key":"a","Flags":0,"Value":"Yg==","CreateIndex":1,"ModifyIndex":2}]"#;
         let entry = String::from_utf8(one_entry(Some(listed.to_vec())).unwrap()).unwrap();
         assert!(entry.starts_with(r#"{"LockIndex":0,"Key":"a""#), "{entry}");

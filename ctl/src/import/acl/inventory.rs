@@ -5,7 +5,7 @@ use super::{
     templates::{self, Templates},
 };
 use crate::{
-    acl::{ANONYMOUS, Kind, METHOD, POLICY, ROLE, RULE},
+    acl::{ANONYMOUS_TOKEN_ID, Kind, METHOD, POLICY, ROLE, RULE},
     client::{ApiRequest, Client},
     exit::unmet,
     import::transfer::Datacenters,
@@ -16,12 +16,17 @@ use konsul_api::acl::{Authorization, ModeResponse};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-pub(super) const TOKEN: Kind =
-    Kind { word: "token", list: "/v1/acl/tokens", one: "/v1/acl/token", key: "AccessorID", columns: &[] };
+pub(super) const TOKEN: Kind = Kind {
+    noun: "token",
+    list_path: "/v1/acl/tokens",
+    object_path: "/v1/acl/token",
+    key_field: "AccessorID",
+    columns: &[],
+};
 /// Stands for a secret that a cluster does not reveal.
-pub(super) const HIDDEN: &str = "<hidden>";
+pub(super) const HIDDEN_SECRET: &str = "<hidden>";
 /// The fields by which a token has permissions.
-const GRANTS: [&str; 4] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities"];
+const GRANT_LISTS: [&str; 4] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities"];
 
 /// The settings of a cluster that decide what a rule means.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,7 +36,7 @@ pub(super) struct Settings {
     /// Whether a request is allowed if no rule matches it.
     pub(super) allows_by_default: bool,
     /// Whether a list of keys needs the level `list`.
-    pub(super) key_list: bool,
+    pub(super) has_key_list_policy: bool,
 }
 
 /// The access control of the source.
@@ -44,7 +49,7 @@ pub(super) struct Inventory {
     pub(super) methods: Vec<Value>,
     pub(super) rules: Vec<Value>,
     /// By accessor: the rules of a legacy token as the source translates them into a policy, or its reason not to.
-    pub(super) legacy: BTreeMap<String, Result<String, String>>,
+    pub(super) legacy_rules: BTreeMap<String, Result<String, String>>,
     pub(super) templates: Templates,
     /// The accessor of the token that the source's agent uses for requests without one, if the import leaves it behind.
     pub(super) default_token: Option<String>,
@@ -84,7 +89,7 @@ impl ObjectCache {
             None => read.await?,
         };
         // Without an index, a change would not show. A server that has just joined may reveal the secret later.
-        if listed["ModifyIndex"].as_u64() > Some(0) && object["SecretID"] != HIDDEN {
+        if listed["ModifyIndex"].as_u64() > Some(0) && object["SecretID"] != HIDDEN_SECRET {
             self.current_pass.insert(entry, object.clone());
         }
         Ok(object)
@@ -98,17 +103,22 @@ pub(super) fn by_accessor(tokens: Vec<Value>) -> BTreeMap<String, Value> {
 impl Settings {
     async fn read(cluster: &Client) -> anyhow::Result<Self> {
         let datacenter = Datacenters::read(cluster).await?.own;
-        let mode = cluster.ask_or(&ApiRequest::get("/v1/acl/mode"), StatusCode::NOT_FOUND).await?;
+        let mode = cluster.send_accepting(&ApiRequest::get("/v1/acl/mode"), StatusCode::NOT_FOUND).await?;
         if mode.status != StatusCode::NOT_FOUND {
-            let ModeResponse { key_list, .. } = mode.json().await?;
-            return Ok(Self { datacenter, is_consul: false, allows_by_default: false, key_list });
+            let ModeResponse { key_list: has_key_list_policy, .. } = mode.json().await?;
+            return Ok(Self { datacenter, is_consul: false, allows_by_default: false, has_key_list_policy });
         }
         let agent: Value = cluster.get("/v1/agent/self").await?;
         let config = &agent["DebugConfig"];
         // Newer versions have it in a group.
         let holders = [config, &config["ACLResolverSettings"]];
         let allows_by_default = holders.iter().any(|holder| text(holder, "ACLDefaultPolicy") == "allow");
-        Ok(Self { datacenter, is_consul: true, allows_by_default, key_list: config["ACLEnableKeyListPolicy"] == true })
+        Ok(Self {
+            datacenter,
+            is_consul: true,
+            allows_by_default,
+            has_key_list_policy: config["ACLEnableKeyListPolicy"] == true,
+        })
     }
 }
 
@@ -133,8 +143,8 @@ impl Inventory {
         refuse_weak_token(source).await?;
         let settings = Settings::read(source).await?;
         let tokens = tokens(source, cache).await?;
-        let policies = each(&POLICY, source, cache).await?;
-        let roles = each(&ROLE, source, cache).await?;
+        let policies = read_objects(&POLICY, source, cache).await?;
+        let roles = read_objects(&ROLE, source, cache).await?;
         let rules = RULE.all(source).await?;
         let holders: Vec<&Value> = tokens.iter().chain(&roles).chain(&rules).collect();
         let mut templates = templates::read(&holders, source).await?;
@@ -144,9 +154,9 @@ impl Inventory {
             policies,
             roles,
             templates,
-            methods: each(&METHOD, source, cache).await?,
+            methods: read_objects(&METHOD, source, cache).await?,
             rules,
-            legacy: translations(&tokens, source).await?,
+            legacy_rules: translate_legacy_rules(&tokens, source).await?,
             default_token: None,
             tokens,
             settings,
@@ -154,7 +164,7 @@ impl Inventory {
     }
 
     /// Reads only the lists of the objects.
-    pub(super) async fn listed(cluster: &Client) -> anyhow::Result<Self> {
+    pub(super) async fn read_lists(cluster: &Client) -> anyhow::Result<Self> {
         Ok(Self {
             policies: POLICY.all(cluster).await?,
             roles: ROLE.all(cluster).await?,
@@ -171,7 +181,7 @@ impl Inventory {
         self.tokens.iter_mut().chain(&mut self.roles).for_each(|holder| templates::expand(holder, &self.templates));
         self.rules = self.rules.iter().map(|rule| templates::plain_rule(rule, &self.templates)).collect();
         for policy in &mut self.policies {
-            if let Some(rules) = mesh_rules::commented(text(policy, "Rules")) {
+            if let Some(rules) = mesh_rules::comment_out(text(policy, "Rules")) {
                 policy["Rules"] = rules.into();
             }
         }
@@ -181,11 +191,11 @@ impl Inventory {
 
 /// Fails unless the token may read the secrets of the others.
 async fn refuse_weak_token(source: &Client) -> anyhow::Result<()> {
-    let question = json!([{ "Resource": "acl", "Access": "write" }]);
-    let request = ApiRequest::post("/v1/internal/acl/authorize").json(&question)?;
+    let needed = json!([{ "Resource": "acl", "Access": "write" }]);
+    let request = ApiRequest::post("/v1/internal/acl/authorize").json(&needed)?;
     // Old versions of Consul lack this route. Each token whose secret they hide is then named.
-    let answers: Vec<Authorization> = source.ask_or(&request, StatusCode::NOT_FOUND).await?.list().await?;
-    if answers.iter().any(|answer| !answer.allow) {
+    let decisions: Vec<Authorization> = source.send_accepting(&request, StatusCode::NOT_FOUND).await?.list().await?;
+    if decisions.iter().any(|decision| !decision.allow) {
         return Err(unmet(
             "the token in --token-file may not read all tokens with their secrets; nothing was changed. Use a \
              management token of the other cluster",
@@ -195,7 +205,7 @@ async fn refuse_weak_token(source: &Client) -> anyhow::Result<()> {
 }
 
 /// Returns the complete objects of a kind, because a list omits their long fields.
-async fn each(kind: &Kind, source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Vec<Value>> {
+async fn read_objects(kind: &Kind, source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Vec<Value>> {
     let mut complete = Vec::new();
     for listed in kind.all(source).await? {
         complete.push(cache.get_or_read(&listed, Box::pin(source.get(kind.path(&listed)))).await?);
@@ -225,17 +235,20 @@ async fn tokens(source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Vec<
     Ok(complete)
 }
 
-async fn translations(tokens: &[Value], source: &Client) -> anyhow::Result<BTreeMap<String, Result<String, String>>> {
+async fn translate_legacy_rules(
+    tokens: &[Value],
+    source: &Client,
+) -> anyhow::Result<BTreeMap<String, Result<String, String>>> {
     // Consul ignores the rules of a token that has other permissions.
     let is_legacy = |token: &&Value| {
-        !text(token, "Rules").is_empty() && GRANTS.iter().all(|member| elements(token, member).is_empty())
+        !text(token, "Rules").is_empty() && GRANT_LISTS.iter().all(|field| elements(token, field).is_empty())
     };
     let mut translations = BTreeMap::new();
     for token in tokens.iter().filter(is_legacy) {
         let request = ApiRequest::post("/v1/acl/rules/translate").bytes(text(token, "Rules").to_owned());
-        let translation = match source.ask(&request).await {
-            Ok(answer) => Ok(String::from_utf8(answer.bytes().await?)?),
-            Err(error) if error.is_silence() => return Err(error.into()),
+        let translation = match source.send_ok(&request).await {
+            Ok(decision) => Ok(String::from_utf8(decision.bytes().await?)?),
+            Err(error) if error.is_unresponsive() => return Err(error.into()),
             Err(error) => Err(error.to_string()),
         };
         translations.insert(text(token, "AccessorID").to_owned(), translation);
@@ -245,9 +258,9 @@ async fn translations(tokens: &[Value], source: &Client) -> anyhow::Result<BTree
 
 /// Returns the token that an agent of Consul uses for requests without one. Its configuration may lack it, so this asks without a token.
 pub(crate) async fn default_token(agent: &Client) -> anyhow::Result<Option<Value>> {
-    let anonymous = agent.again().by(Some(HeaderValue::from_static("")));
+    let anonymous = agent.recreate().with_token(Some(HeaderValue::from_static("")));
     match anonymous.get::<Value>("/v1/acl/token/self").await {
-        Ok(token) => Ok(Some(token).filter(|token| text(token, "AccessorID") != ANONYMOUS)),
+        Ok(token) => Ok(Some(token).filter(|token| text(token, "AccessorID") != ANONYMOUS_TOKEN_ID)),
         Err(error) if matches!(error.status(), Some(401 | 403)) => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -264,7 +277,7 @@ mod tests {
             (1, "a", "first", "first"),
             (1, "a", "unread", "first"),
             (2, "a", "changed", "changed"),
-            (2, "b", HIDDEN, HIDDEN),
+            (2, "b", HIDDEN_SECRET, HIDDEN_SECRET),
             (2, "b", "revealed", "revealed"),
             (0, "b", "old", "old"),
             (0, "b", "new", "new"),

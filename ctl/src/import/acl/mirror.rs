@@ -9,13 +9,13 @@ use super::{
     write_back,
 };
 use crate::{
-    acl::{ANONYMOUS, Kind},
+    acl::{ANONYMOUS_TOKEN_ID, Kind},
     client::{ApiRequest, Client},
     context::Context,
     duration::now_ms,
     exit::unmet,
     import::transfer::{self, Item, Report},
-    json::{only, text},
+    json::{select_fields, text},
 };
 use konsul_api::acl::{Mode, ModeRequest, ModeResponse};
 use serde_json::Value;
@@ -44,9 +44,9 @@ impl Mirror {
                  their permissions, and set acl.default_policy = \"deny\" in Consul",
             ));
         }
-        enforce(source.settings.key_list, &konsul.client).await?;
-        let of_dns = dns::add(&mut source, dns_tokens);
-        for it in surplus(&source, &Inventory::listed(&konsul.client).await?) {
+        enable_acl(source.settings.has_key_list_policy, &konsul.client).await?;
+        let of_dns = dns::add_role(&mut source, dns_tokens);
+        for it in surplus(&source, &Inventory::read_lists(&konsul.client).await?) {
             delete(it.kind, it.object, &konsul.client).await?;
         }
         let destination = Destination::read(&konsul.client).await?;
@@ -54,7 +54,8 @@ impl Mirror {
         let left = self.write(plan.items, konsul).await?;
         // An earlier copy of such a token would keep permissions that it has lost.
         for (accessor, token) in destination.tokens {
-            if accessor != ANONYMOUS && left.iter().any(|line| line.starts_with(&format!("token {accessor}:"))) {
+            if accessor != ANONYMOUS_TOKEN_ID && left.iter().any(|line| line.starts_with(&format!("token {accessor}:")))
+            {
                 delete(&TOKEN, &token, &konsul.client).await?;
             }
         }
@@ -77,26 +78,26 @@ impl Mirror {
     async fn write(&mut self, items: Vec<Item<Object>>, to: &Context) -> anyhow::Result<Vec<String>> {
         let before = std::mem::take(&mut self.written);
         let refusal = async |object: &Object| {
-            if before.contains(&content(object)) {
+            if before.contains(&fingerprint(object)) {
                 return Ok(None);
             }
-            transfer::refusal(&request(object, to).await?, &to.client).await
+            transfer::try_write(&request(object, to).await?, &to.client).await
         };
         let mut report = Report::default();
-        for Item { what, verdict } in plan::settle(items, refusal).await? {
-            self.written.extend(report.admit(&what, verdict).as_ref().map(content));
+        for Item { what, verdict } in plan::resolve_verdicts(items, refusal).await? {
+            self.written.extend(report.record_verdict(&what, verdict).as_ref().map(fingerprint));
         }
         Ok(report.left)
     }
 }
 
 /// Describes an object in the same way, whether it is created or replaced.
-fn content(object: &Object) -> String {
+fn fingerprint(object: &Object) -> String {
     let accessor = object.replaces.as_deref().unwrap_or_else(|| text(&object.body, "AccessorID"));
-    format!("{:?} {accessor} {}", object.noun, only(&object.body, object.noun.members()))
+    format!("{:?} {accessor} {}", object.object_type, select_fields(&object.body, object.object_type.fields()))
 }
 
-async fn enforce(key_list: bool, konsul: &Client) -> anyhow::Result<()> {
+async fn enable_acl(key_list: bool, konsul: &Client) -> anyhow::Result<()> {
     let now: ModeResponse = konsul.get("/v1/acl/mode").await?;
     if !now.bootstrapped {
         // Otherwise any client could create the first token. Consul lacks this one, so it is deleted again.

@@ -20,13 +20,13 @@ use super::transfer::{self, Item, Report};
 use crate::{client::Client, context::Context, duration::now_ms, json::text};
 use anyhow::Context as _;
 use inventory::{Destination, Inventory};
-use plan::{Noun, Object, Plan};
+use plan::{Object, ObjectType, Plan};
 use request::request;
 use serde::Serialize;
 
 /// The result of an import.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Imported {
+pub(crate) struct ImportSummary {
     pub(crate) policies: usize,
     pub(crate) roles: usize,
     pub(crate) tokens: usize,
@@ -37,7 +37,7 @@ pub(crate) struct Imported {
 }
 
 /// Copies everything that can come along from `source`.
-pub(crate) async fn import(source: &Client, context: &Context) -> anyhow::Result<Imported> {
+pub(crate) async fn import(source: &Client, context: &Context) -> anyhow::Result<ImportSummary> {
     let mut inventory = Box::pin(Inventory::read(source)).await.context("read the other cluster")?.expanded();
     if inventory.settings.is_consul {
         inventory.default_token = default_token(source).await?.map(|token| text(&token, "AccessorID").to_owned());
@@ -46,16 +46,17 @@ pub(crate) async fn import(source: &Client, context: &Context) -> anyhow::Result
     write(plan::plan(&inventory, &destination, now_ms()), context).await
 }
 
-async fn write(plan: Plan, context: &Context) -> anyhow::Result<Imported> {
-    let mut done = Imported { report: Report { notes: plan.notes, ..Report::default() }, ..Imported::default() };
-    let refusal = async |object: &Object| transfer::refusal(&request(object, context).await?, &context.client).await;
-    for Item { what, verdict } in plan::settle(plan.items, refusal).await? {
-        match done.report.admit(&what, verdict).map(|object| object.noun) {
-            Some(Noun::Policy) => done.policies += 1,
-            Some(Noun::Role) => done.roles += 1,
-            Some(Noun::Token) => done.tokens += 1,
-            Some(Noun::Method) => done.auth_methods += 1,
-            Some(Noun::Rule) => done.binding_rules += 1,
+async fn write(plan: Plan, context: &Context) -> anyhow::Result<ImportSummary> {
+    let mut done =
+        ImportSummary { report: Report { notes: plan.notes, ..Report::default() }, ..ImportSummary::default() };
+    let refusal = async |object: &Object| transfer::try_write(&request(object, context).await?, &context.client).await;
+    for Item { what, verdict } in plan::resolve_verdicts(plan.items, refusal).await? {
+        match done.report.record_verdict(&what, verdict).map(|object| object.object_type) {
+            Some(ObjectType::Policy) => done.policies += 1,
+            Some(ObjectType::Role) => done.roles += 1,
+            Some(ObjectType::Token) => done.tokens += 1,
+            Some(ObjectType::Method) => done.auth_methods += 1,
+            Some(ObjectType::Rule) => done.binding_rules += 1,
             None => {}
         }
     }

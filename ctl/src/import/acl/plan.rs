@@ -3,37 +3,37 @@
 //! A token is imported with all of its rules or not at all, because a missing rule may be one that denies.
 
 use super::{
-    inventory::{Destination, HIDDEN, Inventory, Settings},
-    templates::{LINK_FIELDS, TEMPLATED},
+    inventory::{Destination, HIDDEN_SECRET, Inventory, Settings},
+    templates::{LINK_FIELDS, TEMPLATES_FIELD},
 };
 use crate::{
-    acl::{ANONYMOUS, ANONYMOUS_POLICY},
+    acl::{ANONYMOUS_POLICY, ANONYMOUS_TOKEN_ID},
     import::transfer::{Item, MANAGEMENT_POLICY, Verdict},
-    json::{elements, essence, only, text, unknown_fields},
+    json::{elements, select_fields, text, unknown_fields, without_empty},
 };
 use konsul_api::time::parse_rfc3339;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 /// Fields that describe the stored row, and the rules of a legacy token, which become a policy.
-const BOOKKEEPING: [&str; 7] = ["ID", "Hash", "CreateIndex", "ModifyIndex", "CreateTime", "Legacy", "Rules"];
+const METADATA_FIELDS: [&str; 7] = ["ID", "Hash", "CreateIndex", "ModifyIndex", "CreateTime", "Legacy", "Rules"];
 /// The fields of a token that cannot be changed after its creation.
-const CREDENTIALS: [&str; 4] = ["AccessorID", "SecretID", "ExpirationTime", "AuthMethod"];
+const CREDENTIAL_FIELDS: [&str; 4] = ["AccessorID", "SecretID", "ExpirationTime", "AuthMethod"];
 /// The lists by which tokens and roles have permissions, with the fields of their elements.
 const GRANT_FIELDS: [(&str, &[&str]); 5] = [
     ("Policies", &["ID", "Name"]),
     ("Roles", &["ID", "Name"]),
     ("ServiceIdentities", &["ServiceName", "Datacenters"]),
     ("NodeIdentities", &["NodeName", "Datacenter"]),
-    (TEMPLATED, &LINK_FIELDS),
+    (TEMPLATES_FIELD, &LINK_FIELDS),
 ];
 /// The kinds of rules that have names. In a legacy token, each such name is a prefix.
 pub(super) const NAMED_KINDS: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
-const LEGACY_UNNAMED: [&str; 2] = ["keyring", "operator"];
+const LEGACY_UNNAMED_KINDS: [&str; 2] = ["keyring", "operator"];
 
 /// The kind of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Noun {
+pub(super) enum ObjectType {
     Policy,
     Role,
     Token,
@@ -41,14 +41,14 @@ pub(super) enum Noun {
     Rule,
 }
 
-impl Noun {
+impl ObjectType {
     /// Returns whether this version knows the meaning of a field.
-    pub(super) fn knows(self, member: &str) -> bool {
-        [self.members(), &BOOKKEEPING, &CREDENTIALS].iter().any(|list| list.contains(&member))
+    pub(super) fn knows_field(self, field_name: &str) -> bool {
+        [self.fields(), &METADATA_FIELDS, &CREDENTIAL_FIELDS].iter().any(|list| list.contains(&field_name))
     }
 
     /// Returns the fields that are copied.
-    pub(super) fn members(self) -> &'static [&'static str] {
+    pub(super) fn fields(self) -> &'static [&'static str] {
         match self {
             Self::Policy => &["Name", "Description", "Rules", "Datacenters"],
             Self::Role => &["Name", "Description", "Policies", "ServiceIdentities", "NodeIdentities"],
@@ -60,30 +60,30 @@ impl Noun {
 }
 
 /// Returns the name of an object in verdicts.
-pub(super) fn item_name(noun: Noun, object: &Value) -> String {
-    match noun {
-        Noun::Policy => format!("policy {}", text(object, "Name")),
-        Noun::Role => format!("role {}", text(object, "Name")),
-        Noun::Token => format!("token {}", text(object, "AccessorID")),
-        Noun::Method => format!("method {}", text(object, "Name")),
-        Noun::Rule => format!("binding rule of {}", text(object, "AuthMethod")),
+pub(super) fn item_name(object_type: ObjectType, object: &Value) -> String {
+    match object_type {
+        ObjectType::Policy => format!("policy {}", text(object, "Name")),
+        ObjectType::Role => format!("role {}", text(object, "Name")),
+        ObjectType::Token => format!("token {}", text(object, "AccessorID")),
+        ObjectType::Method => format!("method {}", text(object, "Name")),
+        ObjectType::Rule => format!("binding rule of {}", text(object, "AuthMethod")),
     }
 }
 
 /// Identifies a binding rule in both clusters, each of which assigns its own ids.
-pub(super) fn rule_meaning(rule: &Value) -> String {
-    json!(essence(&only(rule, Noun::Rule.members()))).to_string()
+pub(super) fn binding_rule_key(rule: &Value) -> String {
+    json!(without_empty(&select_fields(rule, ObjectType::Rule.fields()))).to_string()
 }
 
 /// An object in the form in which it is written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Object {
-    pub(super) noun: Noun,
+    pub(super) object_type: ObjectType,
     pub(super) body: Value,
     /// The accessor of a token that the destination already has.
     pub(super) replaces: Option<String>,
     /// The items that have to come along, too. Otherwise this one would grant other permissions than before.
-    pub(super) needs: Vec<String>,
+    pub(super) dependencies: Vec<String>,
 }
 
 /// The verdicts, each after those that it needs.
@@ -102,31 +102,31 @@ struct Planner<'p> {
 pub(super) fn plan(source: &Inventory, destination: &Destination, now_ms: u64) -> Plan {
     let mut planner = Planner { source, destination, plan: Plan::default() };
     for policy in &source.policies {
-        let what = item_name(Noun::Policy, policy);
+        let what = item_name(ObjectType::Policy, policy);
         if text(policy, "ID") == MANAGEMENT_POLICY {
             planner.add(what, Verdict::NotNeeded("every cluster has it".to_owned()));
         } else {
-            planner.copy(what, policy, planner.object(Noun::Policy, policy));
+            planner.add_copy(what, policy, planner.convert(ObjectType::Policy, policy));
         }
     }
     for role in &source.roles {
-        planner.copy(item_name(Noun::Role, role), role, planner.object(Noun::Role, role));
+        planner.add_copy(item_name(ObjectType::Role, role), role, planner.convert(ObjectType::Role, role));
     }
     for method in &source.methods {
-        planner.method(method);
+        planner.add_method(method);
     }
     for token in &source.tokens {
-        planner.token(token, now_ms);
+        planner.add_token(token, now_ms);
     }
     for rule in &source.rules {
-        planner.rule(rule);
+        planner.add_rule(rule);
     }
-    planner.settings();
+    planner.add_settings();
     planner.plan
 }
 
 /// Offers each object that comes along to `refusal`, which returns the reason if the destination refuses it. Returns the final verdicts.
-pub(super) async fn settle(
+pub(super) async fn resolve_verdicts(
     mut items: Vec<Item<Object>>,
     refusal: impl AsyncFn(&Object) -> anyhow::Result<Option<String>>,
 ) -> anyhow::Result<Vec<Item<Object>>> {
@@ -134,7 +134,7 @@ pub(super) async fn settle(
     for item in &mut items {
         if let Verdict::ComesAlong(object) = &item.verdict {
             // Not left to the destination, which may have another object with the name of the missing one.
-            let why = match object.needs.iter().find(|needed| missing.contains(*needed)) {
+            let why = match object.dependencies.iter().find(|needed| missing.contains(*needed)) {
                 Some(needed) => Some(format!("it needs the {needed}")),
                 None => refusal(object).await?,
             };
@@ -155,7 +155,7 @@ impl Planner<'_> {
     }
 
     /// Adds an object that comes along, and names those of its fields that this version does not know.
-    fn copy(&mut self, what: String, original: &Value, object: Object) {
+    fn add_copy(&mut self, what: String, original: &Value, object: Object) {
         for (list, known) in GRANT_FIELDS {
             let mut unknown =
                 elements(original, list).iter().flat_map(|it| unknown_fields(it, |name| known.contains(&name)));
@@ -164,27 +164,27 @@ impl Planner<'_> {
                 return self.add(what, Verdict::StaysBehind(why));
             }
         }
-        for field in unknown_fields(original, |name| object.noun.knows(name)) {
+        for field in unknown_fields(original, |name| object.object_type.knows_field(name)) {
             self.plan.items.push(Item::stays_behind(format!("{field} of {what}"), "Konsul does not support it"));
         }
         self.add(what, Verdict::ComesAlong(object));
     }
 
     /// Converts an object so that it means the same in the destination.
-    fn object(&self, noun: Noun, original: &Value) -> Object {
-        let mut body = only(original, noun.members());
-        let mut needs = Vec::new();
-        for (member, word) in [("Policies", "policy"), ("Roles", "role")] {
-            for link in body.get_mut(member).and_then(Value::as_array_mut).into_iter().flatten() {
-                needs.push(format!("{word} {}", text(link, "Name")));
+    fn convert(&self, object_type: ObjectType, original: &Value) -> Object {
+        let mut body = select_fields(original, object_type.fields());
+        let mut dependencies = Vec::new();
+        for (field_name, word) in [("Policies", "policy"), ("Roles", "role")] {
+            for link in body.get_mut(field_name).and_then(Value::as_array_mut).into_iter().flatten() {
+                dependencies.push(format!("{word} {}", text(link, "Name")));
                 // Each cluster assigns its own ids, except to this policy, whose name an operator can change.
                 let key = if text(link, "ID") == MANAGEMENT_POLICY { "ID" } else { "Name" };
-                *link = only(link, &[key]);
+                *link = select_fields(link, &[key]);
             }
         }
-        self.rescope(&mut body);
+        self.map_datacenters(&mut body);
         for identity in body.get_mut("ServiceIdentities").and_then(Value::as_array_mut).into_iter().flatten() {
-            self.rescope(identity);
+            self.map_datacenters(identity);
         }
         if let Some(Value::Array(identities)) = body.get_mut("NodeIdentities") {
             let in_each = |identity: &Value| {
@@ -194,10 +194,10 @@ impl Planner<'_> {
             };
             *identities = identities.iter().flat_map(in_each).collect();
         }
-        Object { noun, body, replaces: None, needs }
+        Object { object_type, body, replaces: None, dependencies }
     }
 
-    fn rescope(&self, limited: &mut Value) {
+    fn map_datacenters(&self, limited: &mut Value) {
         if let Some(Value::Array(names)) = limited.get_mut("Datacenters") {
             let each = names.iter().filter_map(Value::as_str).flat_map(|name| self.datacenters(name));
             *names = each.map(Value::from).collect();
@@ -223,36 +223,36 @@ impl Planner<'_> {
         }
     }
 
-    fn token(&mut self, token: &Value, now_ms: u64) {
+    fn add_token(&mut self, token: &Value, now_ms: u64) {
         let accessor = text(token, "AccessorID");
-        let what = item_name(Noun::Token, token);
-        let is_known = accessor == ANONYMOUS || self.destination.token(accessor).is_some();
+        let what = item_name(ObjectType::Token, token);
+        let is_known = accessor == ANONYMOUS_TOKEN_ID || self.destination.token(accessor).is_some();
         if parse_rfc3339(text(token, "ExpirationTime")).is_some_and(|end_ms| end_ms <= now_ms) {
             return self.add(what, Verdict::NotNeeded("it has expired".to_owned()));
         }
-        if !is_known && text(token, "SecretID") == HIDDEN {
+        if !is_known && text(token, "SecretID") == HIDDEN_SECRET {
             let why = "the other cluster does not reveal its secret; give its client a new token";
             return self.add(what, Verdict::StaysBehind(why.to_owned()));
         }
-        let mut object = self.object(Noun::Token, token);
-        if let Some(translation) = self.source.legacy.get(accessor) {
+        let mut object = self.convert(ObjectType::Token, token);
+        if let Some(translation) = self.source.legacy_rules.get(accessor) {
             let name = format!("legacy-{accessor}");
             self.add(format!("policy {name}"), legacy_policy(&name, text(token, "Rules"), translation));
-            object.needs.push(format!("policy {name}"));
+            object.dependencies.push(format!("policy {name}"));
             object.body["Policies"] = json!([{ "Name": name }]);
         }
-        if accessor == ANONYMOUS {
+        if accessor == ANONYMOUS_TOKEN_ID {
             self.keep_own_policies(&mut object.body);
         }
         if is_known {
             object.replaces = Some(accessor.to_owned());
         } else {
-            for member in CREDENTIALS.into_iter().filter(|member| !token[member].is_null()) {
-                object.body[member] = token[member].clone();
+            for field_name in CREDENTIAL_FIELDS.into_iter().filter(|field_name| !token[field_name].is_null()) {
+                object.body[field_name] = token[field_name].clone();
             }
         }
         self.detach_login(token, &mut object.body);
-        self.copy(what, token, object);
+        self.add_copy(what, token, object);
     }
 
     /// Consul accepts an auth method only from a login. So a login that it does not have becomes a plain token with the same expiry.
@@ -277,7 +277,7 @@ impl Planner<'_> {
     fn keep_own_policies(&mut self, anonymous: &mut Value) {
         let has = |all: &[Value], name: &str| all.iter().any(|one| text(one, "Name") == name);
         let mut links = elements(anonymous, "Policies").to_vec();
-        let own = self.destination.token(ANONYMOUS).map_or(&[][..], |own| elements(own, "Policies"));
+        let own = self.destination.token(ANONYMOUS_TOKEN_ID).map_or(&[][..], |own| elements(own, "Policies"));
         for name in own.iter().map(|link| text(link, "Name")) {
             if !has(&links, name) && (name == ANONYMOUS_POLICY || !has(&self.source.policies, name)) {
                 links.push(json!({ "Name": name }));
@@ -288,40 +288,42 @@ impl Planner<'_> {
     }
 
     /// Adds an auth method. A login skips a role or policy that does not exist, so the method needs all that its rules can bind.
-    fn method(&mut self, method: &Value) {
+    fn add_method(&mut self, method: &Value) {
         let name = text(method, "Name");
-        let mut object = self.object(Noun::Method, method);
+        let mut object = self.convert(ObjectType::Method, method);
         for rule in self.source.rules.iter().filter(|rule| text(rule, "AuthMethod") == name) {
-            let (noun, all) = match text(rule, "BindType") {
-                "role" => (Noun::Role, &self.source.roles),
-                "policy" => (Noun::Policy, &self.source.policies),
+            let (object_type, all) = match text(rule, "BindType") {
+                "role" => (ObjectType::Role, &self.source.roles),
+                "policy" => (ObjectType::Policy, &self.source.policies),
                 _identity => continue,
             };
             let bound = text(rule, "BindName");
             let can_match =
                 |name: &str| bound.split_once("${").map_or(name == bound, |(start, _)| name.starts_with(start));
-            object.needs.extend(all.iter().filter(|it| can_match(text(it, "Name"))).map(|it| item_name(noun, it)));
+            object
+                .dependencies
+                .extend(all.iter().filter(|it| can_match(text(it, "Name"))).map(|it| item_name(object_type, it)));
         }
-        self.copy(item_name(Noun::Method, method), method, object);
+        self.add_copy(item_name(ObjectType::Method, method), method, object);
     }
 
-    fn rule(&mut self, rule: &Value) {
+    fn add_rule(&mut self, rule: &Value) {
         let method = text(rule, "AuthMethod");
-        let what = item_name(Noun::Rule, rule);
-        let mut object = self.object(Noun::Rule, rule);
-        let is_same = |own: &Value| rule_meaning(own) == rule_meaning(rule);
+        let what = item_name(ObjectType::Rule, rule);
+        let mut object = self.convert(ObjectType::Rule, rule);
+        let is_same = |own: &Value| binding_rule_key(own) == binding_rule_key(rule);
         if self.destination.rules.iter().any(is_same) {
             return self.add(what, Verdict::NotNeeded("this cluster already has it".to_owned()));
         }
-        object.needs.push(format!("method {method}"));
-        self.copy(what, rule, object);
+        object.dependencies.push(format!("method {method}"));
+        self.add_copy(what, rule, object);
     }
 
-    fn settings(&mut self) {
+    fn add_settings(&mut self) {
         let there = &self.source.settings;
         let here = &self.destination.settings;
-        self.plan.items.extend(default_policy(there, here));
-        self.plan.items.extend(key_list(there, here));
+        self.plan.items.extend(compare_default_policy(there, here));
+        self.plan.items.extend(compare_key_list(there, here));
         if let Some(accessor) = &self.source.default_token {
             let why = format!(
                 "the other agent uses the token {accessor} for DNS and for clients without a token; here they have \
@@ -340,7 +342,7 @@ impl Planner<'_> {
     }
 }
 
-fn default_policy(there: &Settings, here: &Settings) -> Option<Item<Object>> {
+fn compare_default_policy(there: &Settings, here: &Settings) -> Option<Item<Object>> {
     match (there.allows_by_default, here.allows_by_default) {
         (true, false) => Some(Item::stays_behind(
             "default policy allow",
@@ -355,16 +357,16 @@ fn default_policy(there: &Settings, here: &Settings) -> Option<Item<Object>> {
     }
 }
 
-fn key_list(there: &Settings, here: &Settings) -> Option<Item<Object>> {
-    let wanted = there.key_list;
+fn compare_key_list(there: &Settings, here: &Settings) -> Option<Item<Object>> {
+    let wanted = there.has_key_list_policy;
     let step = if here.is_consul {
         format!("Set acl.enable_key_list_policy = {wanted} in Consul's configuration")
     } else {
         format!("Add --key-list={wanted} to `konsulctl acl enable`")
     };
-    let level = if here.key_list { "list" } else { "read" };
+    let level = if here.has_key_list_policy { "list" } else { "read" };
     let why = format!("a list of keys needs the level {level} here. {step}");
-    (wanted != here.key_list).then(|| Item::stays_behind(format!("enable_key_list_policy = {wanted}"), why))
+    (wanted != here.has_key_list_policy).then(|| Item::stays_behind(format!("enable_key_list_policy = {wanted}"), why))
 }
 
 /// Returns the policy for the rules of a legacy token.
@@ -383,7 +385,7 @@ fn legacy_policy(name: &str, original: &str, translation: &Result<String, String
     let mut kinds = starts.filter_map(|line| line.split([' ', '"']).find(|word| !word.is_empty()));
     let is_exact = |kind: &str| match kind.strip_suffix("_prefix") {
         Some(kind) => NAMED_KINDS.contains(&kind),
-        None => LEGACY_UNNAMED.contains(&kind),
+        None => LEGACY_UNNAMED_KINDS.contains(&kind),
     };
     if let Some(kind) = ignored.as_deref().or_else(|| kinds.find(|kind| !is_exact(kind))) {
         return Verdict::StaysBehind(format!(
@@ -392,7 +394,7 @@ fn legacy_policy(name: &str, original: &str, translation: &Result<String, String
         ));
     }
     let body = json!({ "Name": name, "Description": "The rules of a legacy token", "Rules": rules });
-    Verdict::ComesAlong(Object { noun: Noun::Policy, body, replaces: None, needs: Vec::new() })
+    Verdict::ComesAlong(Object { object_type: ObjectType::Policy, body, replaces: None, dependencies: Vec::new() })
 }
 
 #[cfg(test)]
@@ -414,13 +416,13 @@ mod tests {
         }
     }
 
-    fn left(plan: &Plan) -> Vec<&str> {
+    fn left_behind(plan: &Plan) -> Vec<&str> {
         let left = plan.items.iter().filter(|item| matches!(item.verdict, Verdict::StaysBehind(_)));
         left.map(|item| item.what.as_str()).collect()
     }
 
     #[test]
-    fn a_limited_policy_applies_here_exactly_if_it_applied_there() {
+    fn a_datacenter_scoped_policy_applies_exactly_if_it_did_in_the_source() {
         for (there, limit, expected) in [
             ("dc1", json!(["dc1", "dc2"]), json!(["dc1", "dc2"])),
             ("eu1", json!([]), json!([])),
@@ -436,19 +438,19 @@ mod tests {
     }
 
     #[test]
-    fn a_token_without_a_secret_or_a_future_is_not_written_and_an_unknown_member_is_named() {
+    fn hidden_and_expired_tokens_are_skipped_and_unknown_fields_are_reported() {
         let tokens = vec![
             json!({ "AccessorID": "expired", "ExpirationTime": "2020-01-01T00:00:00.123456789Z" }),
             json!({ "AccessorID": "login", "AuthMethod": "ci", "SecretID": "s", "ExpirationTime": "2030-01-01T00:00:00Z" }),
-            json!({ "AccessorID": "hidden", "SecretID": HIDDEN }),
-            json!({ "AccessorID": "known", "SecretID": HIDDEN, "Namespace": "default", "TemplatedPolicies": [{}] }),
+            json!({ "AccessorID": "hidden", "SecretID": HIDDEN_SECRET }),
+            json!({ "AccessorID": "known", "SecretID": HIDDEN_SECRET, "Namespace": "default", "TemplatedPolicies": [{}] }),
             json!({ "AccessorID": "limited", "NodeIdentities": [{ "NodeName": "n1", "Novel": 1 }] }),
         ];
         let source = Inventory { settings: consul("dc1"), tokens, ..Inventory::default() };
         let here = Destination { tokens: [("known".to_owned(), json!({ "AccessorID": "known" }))].into(), ..konsul() };
         let plan = plan(&source, &here, 1_700_000_000_000);
         assert_eq!(plan.items[0].verdict, Verdict::NotNeeded("it has expired".to_owned()));
-        assert_eq!(left(&plan), ["token hidden", "TemplatedPolicies of token known", "token limited"]);
+        assert_eq!(left_behind(&plan), ["token hidden", "TemplatedPolicies of token known", "token limited"]);
         assert_eq!(object(&plan, "token login").body, source.tokens[1]);
         assert_eq!(object(&plan, "token known").replaces.as_deref(), Some("known"));
     }
@@ -467,16 +469,19 @@ mod tests {
             policies: vec![json!({ "Name": "a/b" })],
             ..Inventory::default()
         };
-        assert_eq!(object(&plan(&source, &konsul(), 0), "method ci").needs, ["role base", "role team-a", "policy a/b"]);
+        assert_eq!(
+            object(&plan(&source, &konsul(), 0), "method ci").dependencies,
+            ["role base", "role team-a", "policy a/b"]
+        );
     }
 
     #[test]
-    fn a_default_policy_that_differs_is_named() {
+    fn a_different_default_policy_is_reported() {
         let allowing = Settings { allows_by_default: true, ..consul("dc1") };
         let source = Inventory { settings: allowing.clone(), ..Inventory::default() };
-        assert_eq!(left(&plan(&source, &konsul(), 0)), ["default policy allow"]);
+        assert_eq!(left_behind(&plan(&source, &konsul(), 0)), ["default policy allow"]);
         let here = Destination { settings: allowing, ..Destination::default() };
-        assert!(left(&plan(&source, &here, 0)).is_empty());
-        assert_eq!(left(&plan(&Inventory::default(), &here, 0)), ["default policy deny"]);
+        assert!(left_behind(&plan(&source, &here, 0)).is_empty());
+        assert_eq!(left_behind(&plan(&Inventory::default(), &here, 0)), ["default policy deny"]);
     }
 }

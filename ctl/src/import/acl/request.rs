@@ -2,7 +2,7 @@
 
 use super::{
     inventory::TOKEN,
-    plan::{Noun, Object},
+    plan::{Object, ObjectType},
 };
 use crate::{
     acl::{METHOD, POLICY, ROLE, RULE},
@@ -12,13 +12,13 @@ use crate::{
 
 /// Returns the request that creates the object, or replaces the one of the same name.
 pub(super) async fn request(object: &Object, context: &Context) -> anyhow::Result<ApiRequest> {
-    let Object { noun, body, replaces, .. } = object;
-    match (noun, replaces) {
-        (Noun::Policy, _) => POLICY.request(body, context).await,
-        (Noun::Role, _) => ROLE.request(body, context).await,
-        (Noun::Method, _) => METHOD.request(body, context).await,
-        (Noun::Rule, _) => ApiRequest::put(RULE.one).json(body),
-        (Noun::Token, Some(accessor)) => ApiRequest::put(format!("{}/{accessor}", TOKEN.one)).json(body),
-        (Noun::Token, None) => ApiRequest::put(format!("{}?imported", TOKEN.one)).json(body),
+    let Object { object_type, body, replaces, .. } = object;
+    match (object_type, replaces) {
+        (ObjectType::Policy, _) => POLICY.upsert_request(body, context).await,
+        (ObjectType::Role, _) => ROLE.upsert_request(body, context).await,
+        (ObjectType::Method, _) => METHOD.upsert_request(body, context).await,
+        (ObjectType::Rule, _) => ApiRequest::put(RULE.object_path).json(body),
+        (ObjectType::Token, Some(accessor)) => ApiRequest::put(format!("{}/{accessor}", TOKEN.object_path)).json(body),
+        (ObjectType::Token, None) => ApiRequest::put(format!("{}?imported", TOKEN.object_path)).json(body),
     }
 }

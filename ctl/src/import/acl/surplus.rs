@@ -2,10 +2,10 @@
 
 use super::{
     inventory::{Inventory, TOKEN},
-    plan::{Noun, item_name, rule_meaning},
+    plan::{ObjectType, binding_rule_key, item_name},
 };
 use crate::{
-    acl::{ANONYMOUS, Kind, METHOD, POLICY, ROLE, RULE},
+    acl::{ANONYMOUS_TOKEN_ID, Kind, METHOD, POLICY, ROLE, RULE},
     import::transfer::MANAGEMENT_POLICY,
     json::text,
 };
@@ -17,7 +17,7 @@ pub(super) const READ_ONLY_POLICY: &str = "00000000-0000-0000-0000-000000000002"
 
 /// An object that only the destination has.
 pub(super) struct Surplus<'s> {
-    pub(super) noun: Noun,
+    pub(super) object_type: ObjectType,
     pub(super) kind: &'static Kind,
     pub(super) object: &'s Value,
 }
@@ -25,22 +25,25 @@ pub(super) struct Surplus<'s> {
 /// Returns the objects in the order of their deletion.
 pub(super) fn surplus<'s>(source: &Inventory, destination: &'s Inventory) -> Vec<Surplus<'s>> {
     let kinds = [
-        (Noun::Token, &TOKEN, &source.tokens, &destination.tokens),
-        (Noun::Rule, &RULE, &source.rules, &destination.rules),
-        (Noun::Method, &METHOD, &source.methods, &destination.methods),
-        (Noun::Role, &ROLE, &source.roles, &destination.roles),
-        (Noun::Policy, &POLICY, &source.policies, &destination.policies),
+        (ObjectType::Token, &TOKEN, &source.tokens, &destination.tokens),
+        (ObjectType::Rule, &RULE, &source.rules, &destination.rules),
+        (ObjectType::Method, &METHOD, &source.methods, &destination.methods),
+        (ObjectType::Role, &ROLE, &source.roles, &destination.roles),
+        (ObjectType::Policy, &POLICY, &source.policies, &destination.policies),
     ];
     let is_built_in = |object: &Value| {
-        object["AccessorID"] == ANONYMOUS || [MANAGEMENT_POLICY, READ_ONLY_POLICY].contains(&text(object, "ID"))
+        object["AccessorID"] == ANONYMOUS_TOKEN_ID
+            || [MANAGEMENT_POLICY, READ_ONLY_POLICY].contains(&text(object, "ID"))
     };
     let mut found = Vec::new();
-    for (noun, kind, wanted, present) in kinds {
-        let key = |object: &Value| if noun == Noun::Rule { rule_meaning(object) } else { item_name(noun, object) };
-        let legacy = source.legacy.keys().map(|accessor| format!("policy legacy-{accessor}"));
+    for (object_type, kind, wanted, present) in kinds {
+        let key = |object: &Value| {
+            if object_type == ObjectType::Rule { binding_rule_key(object) } else { item_name(object_type, object) }
+        };
+        let legacy = source.legacy_rules.keys().map(|accessor| format!("policy legacy-{accessor}"));
         let wanted: BTreeSet<String> = wanted.iter().map(key).chain(legacy).collect();
         let others = present.iter().filter(|object| !is_built_in(object) && !wanted.contains(&key(object)));
-        found.extend(others.map(|object| Surplus { noun, kind, object }));
+        found.extend(others.map(|object| Surplus { object_type, kind, object }));
     }
     found
 }

@@ -3,13 +3,13 @@
 use crate::{
     checksum::short_hash,
     client::{ApiRequest, Client},
-    json::{elements, essence, text, unknown_fields},
+    json::{elements, text, unknown_fields, without_empty},
 };
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// The field of tokens and roles.
-pub(super) const TEMPLATED: &str = "TemplatedPolicies";
+pub(super) const TEMPLATES_FIELD: &str = "TemplatedPolicies";
 pub(super) const LINK_FIELDS: [&str; 4] = ["TemplateID", "TemplateName", "TemplateVariables", "Datacenters"];
 const BIND_TYPE: &str = "templated-policy";
 
@@ -25,14 +25,14 @@ pub(super) struct Template {
 pub(super) type Templates = BTreeMap<String, Template>;
 
 pub(super) fn policy_name(link: &Value) -> String {
-    let parts = ["TemplateName", "TemplateVariables", "Datacenters"].map(|member| essence(&link[member]));
+    let parts = ["TemplateName", "TemplateVariables", "Datacenters"].map(|field| without_empty(&link[field]));
     format!("templated-{}", short_hash(&json!(parts).to_string(), 16))
 }
 
 impl Template {
     pub(super) fn new(link: &Value, rules: &str) -> Self {
         let name = policy_name(link);
-        let about = format!("Template {} {}", text(link, "TemplateName"), subject(&link["TemplateVariables"]));
+        let about = format!("Template {} {}", text(link, "TemplateName"), name_variable(&link["TemplateVariables"]));
         let policy = json!({ "ID": name, "Name": name, "Description": about.trim_end(), "Rules": rules,
             "Datacenters": elements(link, "Datacenters") });
         Self { link: link.clone(), policy }
@@ -40,52 +40,54 @@ impl Template {
 }
 
 /// Returns the only variable of Consul's templates. Its servers write the field in lower case, and its documents do not.
-fn subject(variables: &Value) -> &str {
+fn name_variable(variables: &Value) -> &str {
     variables["name"].as_str().unwrap_or_else(|| text(variables, "Name"))
 }
 
 /// Returns the type of binding rule whose identity has the same rules as the template of this rule.
-fn identity(rule: &Value) -> Option<&str> {
+fn identity_bind_type(rule: &Value) -> Option<&str> {
     let name = text(rule, "BindName").strip_prefix("builtin/")?;
     (rule["BindType"] == BIND_TYPE && ["service", "node"].contains(&name)).then_some(name)
 }
 
 /// Returns the template of a binding rule, if it needs a policy and is the same for all logins.
 fn link_of_rule(rule: &Value) -> Option<Value> {
-    (rule["BindType"] == BIND_TYPE && identity(rule).is_none() && !rule["BindVars"].to_string().contains("${"))
-        .then(|| json!({ "TemplateName": rule["BindName"], "TemplateVariables": rule["BindVars"] }))
+    (rule["BindType"] == BIND_TYPE
+        && identity_bind_type(rule).is_none()
+        && !rule["BindVars"].to_string().contains("${"))
+    .then(|| json!({ "TemplateName": rule["BindName"], "TemplateVariables": rule["BindVars"] }))
 }
 
 /// Returns a binding rule that grants the same without a template, or the rule itself if there is none.
 pub(super) fn plain_rule(rule: &Value, templates: &Templates) -> Value {
     let policy = link_of_rule(rule).map(|link| policy_name(&link)).filter(|name| templates.contains_key(name));
-    match (identity(rule), policy) {
-        (Some(kind), _) => rebound(rule, kind, subject(&rule["BindVars"]), &Value::Null),
-        (None, Some(name)) => rebound(rule, "policy", &name, &Value::Null),
+    match (identity_bind_type(rule), policy) {
+        (Some(kind), _) => with_binding(rule, kind, name_variable(&rule["BindVars"]), &Value::Null),
+        (None, Some(name)) => with_binding(rule, "policy", &name, &Value::Null),
         (None, None) => rule.clone(),
     }
 }
 
 /// Returns a binding rule that grants this template in place of its policy.
 pub(super) fn templated_rule(rule: &Value, Template { link, .. }: &Template) -> Value {
-    rebound(rule, BIND_TYPE, text(link, "TemplateName"), &link["TemplateVariables"])
+    with_binding(rule, BIND_TYPE, text(link, "TemplateName"), &link["TemplateVariables"])
 }
 
-fn rebound(rule: &Value, kind: &str, name: &str, variables: &Value) -> Value {
+fn with_binding(rule: &Value, kind: &str, name: &str, variables: &Value) -> Value {
     let mut rule = rule.clone();
     rule["BindType"] = kind.into();
     rule["BindName"] = name.into();
     rule["BindVars"] = variables.clone();
-    essence(&rule).unwrap_or_default()
+    without_empty(&rule).unwrap_or_default()
 }
 
 /// Renders the templates of these tokens, roles and binding rules. The plan names the holders of one that Consul does not render.
 pub(super) async fn read(holders: &[&Value], source: &Client) -> anyhow::Result<Templates> {
-    let links = holders.iter().flat_map(|it| elements(it, TEMPLATED).iter().cloned().chain(link_of_rule(it)));
+    let links = holders.iter().flat_map(|it| elements(it, TEMPLATES_FIELD).iter().cloned().chain(link_of_rule(it)));
     let links: BTreeMap<String, Value> = links.map(|link| (policy_name(&link), link)).collect();
     let mut templates = Templates::new();
     for (name, link) in &links {
-        let variables = essence(&link["TemplateVariables"]).unwrap_or_else(|| json!({}));
+        let variables = without_empty(&link["TemplateVariables"]).unwrap_or_else(|| json!({}));
         let request = ApiRequest::post(format!("/v1/acl/templated-policy/preview/{}", text(link, "TemplateName")));
         match source.json::<Value>(&request.json(&variables)?).await {
             Ok(policy) => _ = templates.insert(name.clone(), Template::new(link, text(&policy, "Rules"))),
@@ -102,10 +104,10 @@ pub(super) fn expand(holder: &mut Value, templates: &Templates) {
         templates.contains_key(&policy_name(link))
             && unknown_fields(link, |name| LINK_FIELDS.contains(&name)).is_empty()
     };
-    let (known, others): (Vec<_>, Vec<_>) = elements(holder, TEMPLATED).iter().cloned().partition(is_known);
+    let (known, others): (Vec<_>, Vec<_>) = elements(holder, TEMPLATES_FIELD).iter().cloned().partition(is_known);
     if !known.is_empty() {
         let links = known.iter().map(policy_name).map(|name| json!({ "ID": name, "Name": name }));
         holder["Policies"] = elements(holder, "Policies").iter().cloned().chain(links).collect();
-        holder[TEMPLATED] = others.into();
+        holder[TEMPLATES_FIELD] = others.into();
     }
 }

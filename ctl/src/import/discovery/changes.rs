@@ -3,21 +3,21 @@
 use super::{host::Host, plan::is_same_query};
 use crate::{
     import::transfer::Report,
-    json::{elements, essence, keeps_unknown, text, unknown_in_row},
+    json::{elements, text, unknown_fields_message, unknown_in_row, without_empty},
 };
 use serde_json::{Value, json};
 
 /// The fields that come along.
-const OF_NODE: &str = "Node Address TaggedAddresses Meta";
-const OF_SERVICE: &str = "ID Service Tags Address Port Meta TaggedAddresses Weights EnableTagOverride";
-const OF_CHECK: &str = "CheckID Name Status Notes Output ServiceID Type Definition";
-const OF_DEFINITION: &str = "Interval OutputMaxSize Timeout DeregisterCriticalServiceAfter HTTP TLSServerName \
+const NODE_FIELDS: &str = "Node Address TaggedAddresses Meta";
+const SERVICE_FIELDS: &str = "ID Service Tags Address Port Meta TaggedAddresses Weights EnableTagOverride";
+const CHECK_FIELDS: &str = "CheckID Name Status Notes Output ServiceID Type Definition";
+const DEFINITION_FIELDS: &str = "Interval OutputMaxSize Timeout DeregisterCriticalServiceAfter HTTP TLSServerName \
                              TLSSkipVerify Header Method Body TCP TCPUseTLS UDP ScriptArgs DockerContainerID Shell \
                              GRPC OSService GRPCUseTLS AliasNode AliasService TTL";
 /// The fields that Consul derives from others, or that a request repeats.
-const DERIVED: &str = "ID Datacenter Node ServiceName ServiceTags Interval Timeout";
+const DERIVED_FIELDS: &str = "ID Datacenter Node ServiceName ServiceTags Interval Timeout";
 /// The fields that come along, for each part of a query.
-const OF_QUERY: [(&str, &str); 5] = [
+const QUERY_FIELDS: [(&str, &str); 5] = [
     ("", "ID Name Session Token Template Service DNS"),
     ("/Template", "Type Regexp RemoveEmptyTags"),
     ("/Service", "Service Failover OnlyPassing IgnoreCheckIDs Near Tags NodeMeta ServiceMeta"),
@@ -39,40 +39,47 @@ fn take_unknown(object: &mut Value, parts: &[(&str, &str)]) -> Vec<String> {
 }
 
 /// Returns whether an object is written: it has changed, and Consul loses no field by that.
-fn is_written(what: &str, is_same: bool, unknown: &[String], report: &mut Report) -> bool {
+fn should_write(what: &str, is_same: bool, unknown: &[String], report: &mut Report) -> bool {
     if !is_same && !unknown.is_empty() {
-        report.leave(&format!("the changes of the {what}"), &keeps_unknown(unknown));
+        report.record_loss(&format!("the changes of the {what}"), &unknown_fields_message(unknown));
     }
     !is_same && unknown.is_empty()
 }
 
-fn is_row_written(what: &str, fields: &str, before: Option<&Value>, now: &Value, report: &mut Report) -> bool {
+fn should_write_row(what: &str, fields: &str, before: Option<&Value>, now: &Value, report: &mut Report) -> bool {
     let Some(mut before) = before.cloned() else { return true };
-    let unknown = take_unknown(&mut before, &[("", &format!("{fields} {DERIVED}")), ("/Definition", OF_DEFINITION)]);
+    let unknown =
+        take_unknown(&mut before, &[("", &format!("{fields} {DERIVED_FIELDS}")), ("/Definition", DEFINITION_FIELDS)]);
     // A key of the metadata counts even without a value.
     let keys = |row: &Value| row["Meta"].as_object().into_iter().flatten().map(|it| it.0.clone()).collect::<Vec<_>>();
-    let is_same = fields.split(' ').all(|name| essence(&before[name]) == essence(&now[name]));
-    is_written(what, is_same && keys(&before) == keys(now), &unknown, report)
+    let is_same = fields.split(' ').all(|name| without_empty(&before[name]) == without_empty(&now[name]));
+    should_write(what, is_same && keys(&before) == keys(now), &unknown, report)
 }
 
 /// Reduces the registrations of a host to the rows that differ from those that Consul has.
-pub(super) fn of_host(before: &Host, mut registrations: Vec<Value>, report: &mut Report) -> Vec<Value> {
+pub(super) fn changed_registrations(before: &Host, mut registrations: Vec<Value>, report: &mut Report) -> Vec<Value> {
     let name = before.name();
     registrations.retain_mut(|body| {
         let checks = elements(body, "Checks").iter().filter(|check| {
             let known = before.checks.iter().find(|known| known["CheckID"] == check["CheckID"]);
-            is_row_written(&format!("check {} on {name}", text(check, "CheckID")), OF_CHECK, known, check, report)
+            should_write_row(&format!("check {} on {name}", text(check, "CheckID")), CHECK_FIELDS, known, check, report)
         });
         body["Checks"] = checks.cloned().collect();
         let is_written = if let Some(service) = body.get("Service") {
             let known = before.services.iter().find(|known| known["ID"] == service["ID"]);
-            is_row_written(&format!("service {} on {name}", text(service, "ID")), OF_SERVICE, known, service, report)
+            should_write_row(
+                &format!("service {} on {name}", text(service, "ID")),
+                SERVICE_FIELDS,
+                known,
+                service,
+                report,
+            )
         } else {
             let mut node = body.clone();
             node["Meta"] = body["NodeMeta"].clone();
             // The copy in Konsul has no id.
             body["ID"] = before.node["ID"].clone();
-            is_row_written(&format!("host {name}"), OF_NODE, Some(&before.node), &node, report)
+            should_write_row(&format!("host {name}"), NODE_FIELDS, Some(&before.node), &node, report)
         };
         if !is_written {
             *body =
@@ -83,12 +90,12 @@ pub(super) fn of_host(before: &Host, mut registrations: Vec<Value>, report: &mut
     registrations
 }
 
-pub(super) fn is_query_written(before: &Value, now: &Value, report: &mut Report) -> bool {
+pub(super) fn should_write_query(before: &Value, now: &Value, report: &mut Report) -> bool {
     let mut before = before.clone();
-    let unknown = take_unknown(&mut before, &OF_QUERY);
+    let unknown = take_unknown(&mut before, &QUERY_FIELDS);
     let name = text(now, if text(now, "Name").is_empty() { "ID" } else { "Name" });
     let is_same = before["Name"] == now["Name"] && is_same_query(&before, now);
-    is_written(&format!("prepared query {name}"), is_same, &unknown, report)
+    should_write(&format!("prepared query {name}"), is_same, &unknown, report)
 }
 
 #[cfg(test)]
@@ -108,8 +115,8 @@ mod tests {
         };
         let before = host(1, "passing", "x");
         let mut report = Report::default();
-        assert!(of_host(&before, host(1, "passing", "").registrations(None), &mut report).is_empty());
-        let written = of_host(&before, host(2, "critical", "").registrations(None), &mut report);
+        assert!(changed_registrations(&before, host(1, "passing", "").registrations(None), &mut report).is_empty());
+        let written = changed_registrations(&before, host(2, "critical", "").registrations(None), &mut report);
         let written: Value = written.iter().map(|it| json!([it["Service"]["ID"], it["Checks"][0]["Status"]])).collect();
         assert_eq!(written, json!([[null, "critical"], ["moved", null]]));
         assert!(matches!(&report.left[..], [line] if line.contains("service novel on db") && line.ends_with("Novel")));
@@ -123,7 +130,7 @@ mod tests {
             [(0, "a", (false, 0)), (1, "a", (false, 0)), (0, "b", (true, 0)), (1, "b", (false, 1))]
         {
             let mut report = Report::default();
-            let is_written = is_query_written(&query("a", novel), &query(service, 0), &mut report);
+            let is_written = should_write_query(&query("a", novel), &query(service, 0), &mut report);
             assert_eq!((is_written, report.left.len()), expected);
         }
     }

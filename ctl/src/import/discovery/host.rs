@@ -11,11 +11,11 @@ use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The service whose instances are the servers of a cluster. Each cluster has its own.
-pub(super) const SERVERS: &str = "consul";
+pub(super) const SERVER_SERVICE: &str = "consul";
 /// The check by which a cluster reports whether a server or an agent is alive.
-pub(super) const LIVENESS: &str = "serfHealth";
+pub(super) const LIVENESS_CHECK: &str = "serfHealth";
 /// The id of its copy in Consul, which removes every host that has the original id and is not one of its members.
-const LIVENESS_IN_CONSUL: &str = "imported-liveness";
+const IMPORTED_LIVENESS_CHECK: &str = "imported-liveness";
 
 /// Hosts by their names in lower case, because catalogs compare names without regard to case.
 pub(super) type Nodes = BTreeMap<String, Value>;
@@ -30,44 +30,44 @@ pub(super) struct Host {
 }
 
 /// Returns a complete response, or an error if entries were omitted from it.
-pub(super) async fn whole<T: DeserializeOwned>(path: Path, catalog: &Client) -> anyhow::Result<T> {
-    Ok(catalog.ask(&ApiRequest::get(path)).await?.whole()?.json().await?)
+pub(super) async fn get_unfiltered<T: DeserializeOwned>(path: Path, catalog: &Client) -> anyhow::Result<T> {
+    Ok(catalog.send_ok(&ApiRequest::get(path)).await?.require_unfiltered()?.json().await?)
 }
 
 pub(super) async fn nodes(catalog: &Client) -> anyhow::Result<Nodes> {
-    let nodes: Vec<Value> = whole(Path::new("/v1/catalog/nodes"), catalog).await?;
+    let nodes: Vec<Value> = get_unfiltered(Path::new("/v1/catalog/nodes"), catalog).await?;
     Ok(nodes.into_iter().map(|node| (text(&node, "Node").to_ascii_lowercase(), node)).collect())
 }
 
 /// Returns whether this host or service was imported from the address `mark`.
-pub(super) fn is_copy(row: &Value, mark: &str) -> bool {
+pub(super) fn is_imported(row: &Value, mark: &str) -> bool {
     row["Meta"][IMPORTED_FROM] == mark
 }
 
 /// Returns the end of the notes of an imported check. Checks have no metadata.
-fn check_mark(mark: &str) -> String {
+fn origin_suffix(mark: &str) -> String {
     format!("Imported from {mark}; this cluster does not run this check.")
 }
 
 /// Removes the indexes, which may change when nothing else does.
 fn without_indexes(mut row: Value) -> Value {
-    if let Some(members) = row.as_object_mut() {
-        members.retain(|member, _| member != "CreateIndex" && member != "ModifyIndex");
+    if let Some(fields) = row.as_object_mut() {
+        fields.retain(|field, _| field != "CreateIndex" && field != "ModifyIndex");
     }
     row
 }
 
 impl Host {
     pub(super) async fn read(name: &str, catalog: &Client) -> anyhow::Result<Self> {
-        let of_host: Value = whole(Path::below("/v1/catalog/node/", name), catalog).await?;
-        let checks: Vec<Value> = whole(Path::below("/v1/health/node/", name), catalog).await?;
+        let of_host: Value = get_unfiltered(Path::below("/v1/catalog/node/", name), catalog).await?;
+        let checks: Vec<Value> = get_unfiltered(Path::below("/v1/health/node/", name), catalog).await?;
         let services = of_host["Services"].as_object().into_iter().flat_map(Map::values);
         let mut host = Self {
             node: without_indexes(of_host["Node"].clone()),
             services: services.cloned().map(without_indexes).collect(),
             checks: checks.into_iter().map(without_indexes).collect(),
         };
-        host.retain(|service| text(service, "Service") != SERVERS);
+        host.retain(|service| text(service, "Service") != SERVER_SERVICE);
         Ok(host)
     }
 
@@ -84,8 +84,8 @@ impl Host {
 
     /// Prepares the host for Consul's catalog. The check is renamed and not removed, so that the services of a dead host stay critical.
     pub(super) fn rename_liveness(&mut self) {
-        for check in self.checks.iter_mut().filter(|check| check["CheckID"] == LIVENESS) {
-            check["CheckID"] = LIVENESS_IN_CONSUL.into();
+        for check in self.checks.iter_mut().filter(|check| check["CheckID"] == LIVENESS_CHECK) {
+            check["CheckID"] = IMPORTED_LIVENESS_CHECK.into();
         }
     }
 
@@ -98,7 +98,7 @@ impl Host {
                 let mut copy = check.clone();
                 copy["Node"] = node.into();
                 if let Some(mark) = mark {
-                    copy["Notes"] = format!("{} {}", text(check, "Notes"), check_mark(mark)).trim_start().into();
+                    copy["Notes"] = format!("{} {}", text(check, "Notes"), origin_suffix(mark)).trim_start().into();
                 }
                 copy
             };
@@ -122,18 +122,20 @@ impl Host {
     }
 
     /// Returns the host without the services and checks that were imported from `mark`.
-    pub(super) fn without_copies(&self, mark: &str) -> Self {
+    pub(super) fn without_imported(&self, mark: &str) -> Self {
         let mut own = self.clone();
-        own.retain(|service| !is_copy(service, mark));
+        own.retain(|service| !is_imported(service, mark));
         // The cluster takes over the check of the host's liveness.
-        own.checks.retain(|check| check["CheckID"] == LIVENESS || !text(check, "Notes").ends_with(&check_mark(mark)));
+        own.checks.retain(|check| {
+            check["CheckID"] == LIVENESS_CHECK || !text(check, "Notes").ends_with(&origin_suffix(mark))
+        });
         own
     }
 
     /// Returns deregistrations for everything that this host has and `wanted` has not.
-    pub(super) fn surplus(&self, wanted: &Self) -> Vec<Value> {
-        let ids = |rows: &[Value], member: &str| -> BTreeSet<String> {
-            rows.iter().map(|row| text(row, member).to_owned()).collect()
+    pub(super) fn deregistrations(&self, wanted: &Self) -> Vec<Value> {
+        let ids = |rows: &[Value], field: &str| -> BTreeSet<String> {
+            rows.iter().map(|row| text(row, field).to_owned()).collect()
         };
         let node = self.name();
         let services = &ids(&self.services, "ID") - &ids(&wanted.services, "ID");
@@ -163,7 +165,7 @@ mod tests {
         assert_eq!(all[0]["NodeMeta"], json!({ "rack": "a", "imported-from": "http://h:8500" }));
         assert_eq!(all[0]["Checks"][0]["CheckID"], "serfHealth");
         assert_eq!((all[1]["Checks"].as_array().unwrap().len(), &all[2]["Checks"][0]["CheckID"]), (0, &json!("up")));
-        assert_eq!(all[2]["Checks"][0]["Notes"], check_mark("http://h:8500"));
+        assert_eq!(all[2]["Checks"][0]["Notes"], origin_suffix("http://h:8500"));
     }
 
     #[test]
@@ -171,9 +173,9 @@ mod tests {
         let here = host(&["w1", "w2"], &[("up", "w2"), ("disk", "")]);
         let there = host(&["w1"], &[("disk", "")]);
         assert_eq!(
-            here.surplus(&there),
+            here.deregistrations(&there),
             [json!({ "Node": "n", "CheckID": "up" }), json!({ "Node": "n", "ServiceID": "w2" })]
         );
-        assert!(there.surplus(&there).is_empty());
+        assert!(there.deregistrations(&there).is_empty());
     }
 }

@@ -1,6 +1,6 @@
 //! Reads the catalog and the prepared queries of the source. Changes nothing.
 
-use super::host::{self, Host, Nodes, SERVERS};
+use super::host::{self, Host, Nodes, SERVER_SERVICE};
 use crate::{
     client::{ApiRequest, Client},
     import::transfer::{Datacenters, may_hide_entries},
@@ -13,7 +13,7 @@ use hyper::StatusCode;
 use serde_json::{Map, Value};
 
 /// Number of hosts that are requested at a time.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// The objects that clients can discover in the source.
 #[derive(Debug)]
@@ -30,15 +30,15 @@ impl Inventory {
     pub(super) async fn read(source: &Client) -> anyhow::Result<Self> {
         let nodes = host::nodes(source).await?;
         // Older versions of Consul do not report that a response is incomplete, so the service that every cluster has must be in it.
-        let services: Map<String, Value> = host::whole(Path::new("/v1/catalog/services"), source).await?;
-        if nodes.is_empty() || !services.contains_key(SERVERS) {
+        let services: Map<String, Value> = host::get_unfiltered(Path::new("/v1/catalog/services"), source).await?;
+        if nodes.is_empty() || !services.contains_key(SERVER_SERVICE) {
             bail!("it does not list its own servers, so the token lacks permissions there; nothing was changed");
         }
         let hosts = hosts(nodes.values().map(|node| text(node, "Node").to_owned()).collect(), source).await?;
         // A token for hosts and services alone is accepted, and the report then says that entries may be missing.
-        let answer = source.ask_or(&ApiRequest::get("/v1/query"), StatusCode::NOT_FOUND).await?;
-        let is_shortened = answer.is_shortened();
-        let queries = answer.list().await?;
+        let response = source.send_accepting(&ApiRequest::get("/v1/query"), StatusCode::NOT_FOUND).await?;
+        let is_shortened = response.is_acl_filtered();
+        let queries = response.list().await?;
         let may_be_incomplete = is_shortened || may_hide_entries(source).await?;
         Ok(Self { datacenters: Datacenters::read(source).await?, nodes, hosts, queries, may_be_incomplete })
     }
@@ -47,7 +47,7 @@ impl Inventory {
 /// Reads these hosts, and omits those that no longer exist.
 pub(super) async fn hosts(names: Vec<String>, catalog: &Client) -> anyhow::Result<Vec<Host>> {
     let reads = stream::iter(names).map(|name| async move { Host::read(&name, catalog).await });
-    let mut hosts: Vec<Host> = reads.buffered(AT_ONCE).try_collect().await?;
+    let mut hosts: Vec<Host> = reads.buffered(CONCURRENCY).try_collect().await?;
     hosts.retain(|host| !host.node.is_null());
     Ok(hosts)
 }

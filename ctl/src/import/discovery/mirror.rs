@@ -2,21 +2,21 @@
 
 use super::{
     changes, dry_run,
-    host::{self, Host, LIVENESS},
+    host::{self, Host, LIVENESS_CHECK},
     inventory,
-    plan::{self, Object, is_of_mesh, is_same_query},
+    plan::{self, Object, is_mesh_service, is_same_query},
 };
 use crate::{
     client::{ApiRequest, Client},
     import::transfer::{self, Datacenters, Item, Report},
-    json::{essence, text},
+    json::{text, without_empty},
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The system that receives the copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum To {
+pub(crate) enum TargetSystem {
     Konsul,
     Consul,
 }
@@ -24,7 +24,7 @@ pub(crate) enum To {
 /// Returns the names of the servers and agents, whether they run or not.
 pub(crate) async fn members(system: &Client) -> anyhow::Result<BTreeSet<String>> {
     let checks: Vec<Value> = system.get("/v1/health/state/any").await?;
-    Ok(checks.iter().filter(|it| it["CheckID"] == LIVENESS).map(|it| text(it, "Node").to_owned()).collect())
+    Ok(checks.iter().filter(|it| it["CheckID"] == LIVENESS_CHECK).map(|it| text(it, "Node").to_owned()).collect())
 }
 
 /// Returns the names of the services of these hosts.
@@ -47,9 +47,10 @@ pub(crate) async fn differences(
     let in_konsul = inventory::hosts(names(), konsul).await?;
     let mut lines = Vec::new();
     for mut there in inventory::hosts(names(), consul).await? {
-        there.retain(|service| !is_of_mesh(service));
-        let here = in_konsul.iter().find(|host| host.name() == there.name()).map(facts).unwrap_or_default();
-        let facts = facts(&there);
+        there.retain(|service| !is_mesh_service(service));
+        let here =
+            in_konsul.iter().find(|host| host.name() == there.name()).map(compared_properties).unwrap_or_default();
+        let facts = compared_properties(&there);
         for what in facts.keys().chain(here.keys()).collect::<BTreeSet<_>>() {
             let [there_is, here_is] = [&facts, &here].map(|facts| facts.get(what).map_or("missing", String::as_str));
             if there_is != here_is {
@@ -60,7 +61,7 @@ pub(crate) async fn differences(
     Ok(lines)
 }
 
-fn has_tags_of_catalog(service: &Value) -> bool {
+fn has_tag_override(service: &Value) -> bool {
     service["EnableTagOverride"] == true
 }
 
@@ -68,23 +69,23 @@ fn has_tags_of_catalog(service: &Value) -> bool {
 pub(crate) async fn copy_tags(hosts: &BTreeSet<String>, from: &Client, to: &Client) -> anyhow::Result<Vec<String>> {
     let mut report = Report::default();
     for mut host in inventory::hosts(hosts.iter().cloned().collect(), from).await? {
-        host.retain(|service| has_tags_of_catalog(service) && !is_of_mesh(service));
+        host.retain(|service| has_tag_override(service) && !is_mesh_service(service));
         host.checks.clear();
         for registration in host.registrations(None).iter().filter(|it| it["Service"].is_object()) {
             let request = ApiRequest::put("/v1/catalog/register").json(registration)?;
-            if let Some(why) = transfer::refusal(&request, to).await? {
+            if let Some(why) = transfer::try_write(&request, to).await? {
                 let id = text(&registration["Service"], "ID");
-                report.leave(&format!("the tags of the service {id} on {}", host.name()), &why);
+                report.record_loss(&format!("the tags of the service {id} on {}", host.name()), &why);
             }
         }
     }
     Ok(report.left)
 }
 
-fn facts(host: &Host) -> BTreeMap<String, String> {
+fn compared_properties(host: &Host) -> BTreeMap<String, String> {
     let mut facts = BTreeMap::from([("the address".to_owned(), text(&host.node, "Address").to_owned())]);
     for service in &host.services {
-        let tags = essence(&service["Tags"]).filter(|_| !has_tags_of_catalog(service));
+        let tags = without_empty(&service["Tags"]).filter(|_| !has_tag_override(service));
         let tags = tags.map(|tags| format!(" {tags}")).unwrap_or_default();
         let port = service["Port"].as_u64().unwrap_or(0);
         let fact = format!("{} at {}:{port}{tags}", text(service, "Service"), text(service, "Address"));
@@ -98,43 +99,43 @@ fn facts(host: &Host) -> BTreeMap<String, String> {
 
 /// Copies in one direction. A second pass writes only the hosts that have changed since the first one.
 pub(crate) struct Mirror {
-    to: To,
+    to: TargetSystem,
     /// The hosts that register their services themselves, in lower case.
-    own: BTreeSet<String>,
+    agent_hosts: BTreeSet<String>,
     written: BTreeMap<String, Host>,
 }
 
 impl Mirror {
-    pub(crate) fn new(to: To, own: &BTreeSet<String>) -> Self {
-        Self { to, own: own.iter().map(|name| name.to_ascii_lowercase()).collect(), written: BTreeMap::new() }
+    pub(crate) fn new(to: TargetSystem, own: &BTreeSet<String>) -> Self {
+        Self { to, agent_hosts: own.iter().map(|name| name.to_ascii_lowercase()).collect(), written: BTreeMap::new() }
     }
 
     /// Returns what stays behind.
     pub(crate) async fn copy(&mut self, from: &Client, to: &Client) -> anyhow::Result<Vec<String>> {
         let mut report = Report::default();
-        self.hosts(from, to, &mut report).await?;
-        self.queries(from, to, &mut report).await?;
+        self.copy_hosts(from, to, &mut report).await?;
+        self.copy_queries(from, to, &mut report).await?;
         Ok(report.left)
     }
 
-    async fn external(&self, system: &Client) -> anyhow::Result<BTreeMap<String, Host>> {
-        let nodes = host::nodes(system).await?.into_iter().filter(|(name, _)| !self.own.contains(name));
+    async fn external_hosts(&self, system: &Client) -> anyhow::Result<BTreeMap<String, Host>> {
+        let nodes = host::nodes(system).await?.into_iter().filter(|(name, _)| !self.agent_hosts.contains(name));
         let hosts = inventory::hosts(nodes.map(|(_, node)| text(&node, "Node").to_owned()).collect(), system).await?;
         Ok(hosts.into_iter().map(|host| (host.name().to_ascii_lowercase(), host)).collect())
     }
 
-    async fn hosts(&mut self, from: &Client, to: &Client, report: &mut Report) -> anyhow::Result<()> {
+    async fn copy_hosts(&mut self, from: &Client, to: &Client, report: &mut Report) -> anyhow::Result<()> {
         let write = async |path: &str, body: &Value| {
             to.json::<bool>(&ApiRequest::put(path).json(body)?).await.map_err(anyhow::Error::from)
         };
-        let mut existing = self.external(to).await?;
-        for (name, mut host) in self.external(from).await? {
+        let mut existing = self.external_hosts(to).await?;
+        for (name, mut host) in self.external_hosts(from).await? {
             // The switch names these as losses of the mesh.
-            host.retain(|service| !is_of_mesh(service));
+            host.retain(|service| !is_mesh_service(service));
             // No agent runs the checks of a member that does not move.
-            let is_member = host.checks.iter().any(|check| check["CheckID"] == LIVENESS);
-            let mark = is_member.then_some(if self.to == To::Konsul { "Consul" } else { "Konsul" });
-            if self.to == To::Consul {
+            let is_member = host.checks.iter().any(|check| check["CheckID"] == LIVENESS_CHECK);
+            let mark = is_member.then_some(if self.to == TargetSystem::Konsul { "Consul" } else { "Konsul" });
+            if self.to == TargetSystem::Consul {
                 host.rename_liveness();
             }
             let before = existing.remove(&name);
@@ -143,18 +144,18 @@ impl Mirror {
             }
             let mut registrations = host.registrations(mark);
             if let Some(mut before) = before {
-                if self.to == To::Consul {
-                    registrations = changes::of_host(&before, registrations, report);
+                if self.to == TargetSystem::Consul {
+                    registrations = changes::changed_registrations(&before, registrations, report);
                 }
-                before.retain(|service| !is_of_mesh(service));
-                for row in before.surplus(&host) {
+                before.retain(|service| !is_mesh_service(service));
+                for row in before.deregistrations(&host) {
                     write("/v1/catalog/deregister", &row).await?;
                 }
             }
             for registration in registrations {
                 let request = ApiRequest::put("/v1/catalog/register").json(&registration)?;
-                if let Some(why) = transfer::refusal(&request, to).await? {
-                    report.leave(&format!("a registration on {}", host.name()), &why);
+                if let Some(why) = transfer::try_write(&request, to).await? {
+                    report.record_loss(&format!("a registration on {}", host.name()), &why);
                 }
             }
             self.written.insert(name, host);
@@ -165,7 +166,7 @@ impl Mirror {
         Ok(())
     }
 
-    async fn queries(&self, from: &Client, to: &Client, report: &mut Report) -> anyhow::Result<()> {
+    async fn copy_queries(&self, from: &Client, to: &Client, report: &mut Report) -> anyhow::Result<()> {
         let datacenter = Datacenters::read(from).await?.own;
         let path = |query: &Value| format!("/v1/query/{}", text(query, "ID"));
         let mut existing: Vec<Value> = to.list("/v1/query").await?;
@@ -177,38 +178,38 @@ impl Mirror {
         }
         let wanted: Vec<Value> = from.list("/v1/query").await?;
         let is_same = |known: &Value, query: &Value| match self.to {
-            To::Konsul => known["Name"] == query["Name"] && known["ID"] == query["ID"],
-            To::Consul if wanted.iter().any(|it| it["ID"] == known["ID"]) => known["ID"] == query["ID"],
+            TargetSystem::Konsul => known["Name"] == query["Name"] && known["ID"] == query["ID"],
+            TargetSystem::Consul if wanted.iter().any(|it| it["ID"] == known["ID"]) => known["ID"] == query["ID"],
             // Consul chooses the id of a new query itself.
-            To::Consul => known["Name"] == query["Name"] && existing.iter().all(|it| it["ID"] != query["ID"]),
+            TargetSystem::Consul => known["Name"] == query["Name"] && existing.iter().all(|it| it["ID"] != query["ID"]),
         };
         for gone in existing.iter().filter(|known| !wanted.iter().any(|query| is_same(known, query))) {
-            to.ask(&ApiRequest::delete(path(gone))).await?.bytes().await?;
+            to.send_ok(&ApiRequest::delete(path(gone))).await?.bytes().await?;
         }
         for query in &wanted {
             let known = existing.iter().find(|known| is_same(known, query));
             let is_skipped = known.is_some_and(|known| match self.to {
                 // Konsul hides the token of a query, so a changed one would look the same.
-                To::Konsul => text(query, "Token").is_empty() && is_same_query(known, query),
-                To::Consul => !changes::is_query_written(known, query, report),
+                TargetSystem::Konsul => text(query, "Token").is_empty() && is_same_query(known, query),
+                TargetSystem::Consul => !changes::should_write_query(known, query, report),
             });
             if is_skipped {
                 continue;
             }
-            for Item { what, verdict } in plan::query(query, &datacenter, &[]) {
-                let Some(Object::Query(mut body)) = report.admit(&what, verdict) else { continue };
-                if let Some(known) = known.filter(|_| self.to == To::Consul) {
+            for Item { what, verdict } in plan::plan_query(query, &datacenter, &[]) {
+                let Some(Object::Query(mut body)) = report.record_verdict(&what, verdict) else { continue };
+                if let Some(known) = known.filter(|_| self.to == TargetSystem::Consul) {
                     body["Service"]["Failover"]["Datacenters"] = failovers.remove(&path(known)).unwrap_or_default();
                 }
                 let request = match (known, self.to) {
                     (Some(known), _) => ApiRequest::put(path(known)),
-                    (None, To::Consul) => ApiRequest::post("/v1/query"),
-                    (None, To::Konsul) => {
+                    (None, TargetSystem::Consul) => ApiRequest::post("/v1/query"),
+                    (None, TargetSystem::Konsul) => {
                         ApiRequest::put(format!("/v1/internal/migration/query/{}", text(query, "ID")))
                     }
                 };
-                if let Some(why) = transfer::refusal(&request.json(&body)?, to).await? {
-                    report.leave(&what, &why);
+                if let Some(why) = transfer::try_write(&request.json(&body)?, to).await? {
+                    report.record_loss(&what, &why);
                 }
             }
         }

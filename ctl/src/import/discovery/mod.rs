@@ -21,7 +21,7 @@ use crate::{
     json::text,
 };
 use anyhow::{Context as _, bail};
-use host::{Host, Nodes, is_copy};
+use host::{Host, Nodes, is_imported};
 use inventory::Inventory;
 use konsul_api::catalog::{NodeKind, NodeOverview};
 use plan::{Destination, Object, Plan, is_same_cluster};
@@ -34,13 +34,13 @@ use std::{
 use tokio::time::sleep;
 
 /// With `--watch`: the maximum wait of a blocking query to the source. A service without checks appears after this time.
-const WAIT: Duration = Duration::from_secs(10);
+const BLOCKING_WAIT: Duration = Duration::from_secs(10);
 /// Pause after a failure.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The result of an import.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Imported {
+pub(crate) struct ImportSummary {
     /// Hosts that now exist here.
     pub(crate) hosts: usize,
     /// Service instances on these hosts.
@@ -61,23 +61,23 @@ pub(crate) struct Imported {
 
 pub(crate) struct Importer<'c> {
     from: Client,
-    mark: String,
+    origin: String,
     context: &'c Context,
     /// The hosts as they were last written, by their names here.
     written: BTreeMap<String, Host>,
     /// The servers and agents that are known to have no copies.
-    swept: BTreeSet<String>,
+    cleaned_hosts: BTreeSet<String>,
 }
 
 impl<'c> Importer<'c> {
-    /// `mark` is the address of the source, by which later imports recognize the copies.
-    pub(crate) fn new(from: Client, mark: String, context: &'c Context) -> Self {
-        Self { from, mark, context, written: BTreeMap::new(), swept: BTreeSet::new() }
+    /// `origin` is the address of the source, by which later imports recognize the copies.
+    pub(crate) fn new(from: Client, origin: String, context: &'c Context) -> Self {
+        Self { from, origin, context, written: BTreeMap::new(), cleaned_hosts: BTreeSet::new() }
     }
 
     /// Returns the names of the hosts that belong to this cluster. The catalog follows a moment later, and until then such a host has the mark
     /// of the import. `None`: the cluster that receives the services is Consul, which has no such list.
-    async fn joined(&self) -> anyhow::Result<Option<BTreeSet<String>>> {
+    async fn joined_hosts(&self) -> anyhow::Result<Option<BTreeSet<String>>> {
         let nodes: Vec<NodeOverview> = self.context.client.list("/v1/cluster/nodes").await?;
         let joined = nodes.iter().filter(|node| matches!(node.kind, Some(NodeKind::Server | NodeKind::Agent)));
         Ok((!nodes.is_empty()).then(|| joined.map(|node| node.name.to_ascii_lowercase()).collect()))
@@ -89,11 +89,11 @@ impl<'c> Importer<'c> {
         let mut index = 1;
         loop {
             let done = async {
-                index = self.changed(index).await?;
+                index = self.wait_for_change(index).await?;
                 self.sync().await
             };
             match done.await {
-                Ok(Imported { removed, report, .. }) => {
+                Ok(ImportSummary { removed, report, .. }) => {
                     if !removed.is_empty() {
                         output.note(&format!("removed: {}", removed.join(", ")));
                     }
@@ -105,45 +105,46 @@ impl<'c> Importer<'c> {
                 }
                 Err(error) => {
                     output.note(&format!("{error:#}; trying again"));
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
     /// Waits until any check changes.
-    async fn changed(&self, index: u64) -> anyhow::Result<u64> {
-        let request = ApiRequest::get("/v1/health/state/any").until_passed(index, WAIT).patient(WAIT * 2);
-        let answer = self.from.ask(&request).await?;
-        let index = answer.index().unwrap_or(1);
-        answer.bytes().await?;
+    async fn wait_for_change(&self, index: u64) -> anyhow::Result<u64> {
+        let request =
+            ApiRequest::get("/v1/health/state/any").blocking(index, BLOCKING_WAIT).extend_timeout(BLOCKING_WAIT * 2);
+        let response = self.from.send_ok(&request).await?;
+        let index = response.index().unwrap_or(1);
+        response.bytes().await?;
         Ok(index)
     }
 
-    pub(crate) async fn sync(&mut self) -> anyhow::Result<Imported> {
-        let reading = || format!("read the other cluster {} (--token-file sets the token for it)", self.mark);
+    pub(crate) async fn sync(&mut self) -> anyhow::Result<ImportSummary> {
+        let reading = || format!("read the other cluster {} (--token-file sets the token for it)", self.origin);
         let source = Inventory::read(&self.from).await.with_context(reading)?;
         let nodes = host::nodes(&self.context.client).await?;
         if is_same_cluster(&source.nodes, &nodes) {
-            let mark = &self.mark;
+            let mark = &self.origin;
             return Err(usage(format!(
                 "{mark} belongs to the cluster that would receive the services; nothing was changed"
             )));
         }
-        let joined = self.joined().await?;
+        let joined = self.joined_hosts().await?;
         let here = self.destination(nodes, joined.as_ref(), &source.nodes).await?;
-        let Plan { items, kept } = plan::plan(&source, &here);
-        let mut imported = Imported { kept, ..Imported::default() };
-        let mut gone = here.copies.clone();
+        let Plan { items, name_conflicts } = plan::plan(&source, &here);
+        let mut imported = ImportSummary { kept: name_conflicts, ..ImportSummary::default() };
+        let mut gone = here.imported_hosts.clone();
         for Item { what, verdict } in items {
-            match imported.report.admit(&what, verdict) {
+            match imported.report.record_verdict(&what, verdict) {
                 Some(Object::Host { original, copy }) => {
                     let is_known = gone.remove(&copy.name().to_ascii_lowercase());
-                    imported.count(original, &copy);
+                    imported.count_host(original, &copy);
                     self.write(copy, is_known).await?;
                 }
-                Some(Object::Query(query)) => match self.create(&query).await? {
-                    Some(why) => imported.report.leave(&what, &why),
+                Some(Object::Query(query)) => match self.create_query(&query).await? {
+                    Some(why) => imported.report.record_loss(&what, &why),
                     None => imported.queries += 1,
                 },
                 Some(Object::KnownQuery) => imported.queries += 1,
@@ -156,7 +157,7 @@ impl<'c> Importer<'c> {
             self.written.remove(&name);
             imported.removed.push(name);
         }
-        imported.report.notes = self.sweep(joined.unwrap_or_default(), &imported.renamed).await?;
+        imported.report.notes = self.clean_joined_hosts(joined.unwrap_or_default(), &imported.renamed).await?;
         Ok(imported)
     }
 
@@ -168,33 +169,33 @@ impl<'c> Importer<'c> {
     ) -> anyhow::Result<Destination> {
         let client = &self.context.client;
         let has_joined = |name: &String| joined.is_some_and(|joined| joined.contains(name));
-        let copies = nodes.iter().filter(|(name, node)| is_copy(node, &self.mark) && !has_joined(name));
-        let copies: BTreeSet<String> = copies.map(|(name, _)| name.clone()).collect();
-        let shared = nodes.iter().filter(|(name, _)| there.contains_key(*name) && !copies.contains(*name));
+        let imported_hosts = nodes.iter().filter(|(name, node)| is_imported(node, &self.origin) && !has_joined(name));
+        let imported_hosts: BTreeSet<String> = imported_hosts.map(|(name, _)| name.clone()).collect();
+        let shared = nodes.iter().filter(|(name, _)| there.contains_key(*name) && !imported_hosts.contains(*name));
         let namesakes =
             inventory::hosts(shared.map(|(_, node)| text(node, "Node").to_owned()).collect(), client).await?;
-        let own = |host: &Host| (host.name().to_ascii_lowercase(), host.without_copies(&self.mark));
+        let own = |host: &Host| (host.name().to_ascii_lowercase(), host.without_imported(&self.origin));
         Ok(Destination {
             datacenter: Datacenters::read(client).await?.own,
             is_consul: joined.is_none(),
-            namesakes: namesakes.iter().map(own).collect(),
+            same_name_hosts: namesakes.iter().map(own).collect(),
             queries: client.list("/v1/query").await?,
             nodes,
-            copies,
+            imported_hosts,
         })
     }
 
     /// Removes the copies that a host has taken over when it joined: it does not run their checks, so they would pass for ever. Returns a
     /// note about each such host. The services that the source still has were just imported under the host's other name.
-    async fn sweep(
+    async fn clean_joined_hosts(
         &mut self,
         joined: BTreeSet<String>,
         renamed: &BTreeMap<String, String>,
     ) -> anyhow::Result<Vec<String>> {
         let mut notes = Vec::new();
-        let names = joined.difference(&self.swept).cloned().collect();
+        let names = joined.difference(&self.cleaned_hosts).cloned().collect();
         for host in inventory::hosts(names, &self.context.client).await? {
-            let surplus = host.surplus(&host.without_copies(&self.mark));
+            let surplus = host.deregistrations(&host.without_imported(&self.origin));
             let mut removed = Vec::new();
             for row in &surplus {
                 self.deregister(row).await?;
@@ -214,7 +215,7 @@ impl<'c> Importer<'c> {
                 ));
             }
         }
-        self.swept = joined;
+        self.cleaned_hosts = joined;
         Ok(notes)
     }
 
@@ -225,24 +226,24 @@ impl<'c> Importer<'c> {
         }
         if is_known {
             let before = Host::read(name, &self.context.client).await?;
-            if self.joined().await?.is_some_and(|joined| joined.contains(&name.to_ascii_lowercase())) {
+            if self.joined_hosts().await?.is_some_and(|joined| joined.contains(&name.to_ascii_lowercase())) {
                 bail!("{name} has just joined this cluster");
             }
-            for row in before.surplus(&host) {
+            for row in before.deregistrations(&host) {
                 self.deregister(&row).await?;
             }
         }
-        for registration in host.registrations(Some(&self.mark)) {
+        for registration in host.registrations(Some(&self.origin)) {
             let request = ApiRequest::put("/v1/catalog/register").json(&registration)?;
-            self.context.client.ask(&request).await?;
+            self.context.client.send_ok(&request).await?;
         }
         self.written.insert(name.to_owned(), host);
         Ok(())
     }
 
     /// Creates a prepared query, or returns why this cluster refuses it.
-    async fn create(&self, query: &Value) -> anyhow::Result<Option<String>> {
-        match transfer::refusal(&ApiRequest::post("/v1/query").json(query)?, &self.context.client).await {
+    async fn create_query(&self, query: &Value) -> anyhow::Result<Option<String>> {
+        match transfer::try_write(&ApiRequest::post("/v1/query").json(query)?, &self.context.client).await {
             // A token for hosts and services alone still imports those.
             Err(error) if error.downcast_ref().and_then(ClientError::status) == Some(403) => {
                 Ok(Some(error.to_string()))
@@ -253,13 +254,13 @@ impl<'c> Importer<'c> {
 
     async fn deregister(&self, what: &Value) -> anyhow::Result<()> {
         let request = ApiRequest::put("/v1/catalog/deregister").json(what)?;
-        self.context.client.ask(&request).await?;
+        self.context.client.send_ok(&request).await?;
         Ok(())
     }
 }
 
-impl Imported {
-    fn count(&mut self, original: String, copy: &Host) {
+impl ImportSummary {
+    fn count_host(&mut self, original: String, copy: &Host) {
         self.hosts += 1;
         self.services += copy.services.len();
         if !copy.checks.is_empty() {

@@ -1,20 +1,20 @@
 //! Gives each host, service and prepared query of the source a verdict.
 
 use super::{
-    host::{Host, LIVENESS, Nodes},
+    host::{Host, LIVENESS_CHECK, Nodes},
     inventory::Inventory,
 };
 use crate::{
     import::transfer::{Item, Verdict},
-    json::{elements, essence, text},
+    json::{elements, text, without_empty},
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Suffix for an imported host whose name is already taken here: that is the name of a member, which only the member may change.
-const OF_BOTH: &str = "-consul";
-pub(super) const OF_MESH: &str = "it is a part of the service mesh, which Konsul does not have";
-const HIDDEN: &str = "<hidden>";
+const CONFLICT_SUFFIX: &str = "-consul";
+pub(super) const MESH_REASON: &str = "it is a part of the service mesh, which Konsul does not have";
+const HIDDEN_SECRET: &str = "<hidden>";
 
 /// The current content of the receiving cluster.
 #[derive(Debug, Default)]
@@ -23,9 +23,9 @@ pub(super) struct Destination {
     pub(super) is_consul: bool,
     pub(super) nodes: Nodes,
     /// The names, in lower case, of the hosts that an earlier import from this source has written, and that have not joined since.
-    pub(super) copies: BTreeSet<String>,
+    pub(super) imported_hosts: BTreeSet<String>,
     /// The other hosts whose names the source has too, by their names in lower case.
-    pub(super) namesakes: BTreeMap<String, Host>,
+    pub(super) same_name_hosts: BTreeMap<String, Host>,
     pub(super) queries: Vec<Value>,
 }
 
@@ -47,37 +47,37 @@ pub(super) enum Object {
 pub(super) struct Plan {
     pub(super) items: Vec<Item<Object>>,
     /// The hosts that stay behind because both of their possible names are taken.
-    pub(super) kept: Vec<String>,
+    pub(super) name_conflicts: Vec<String>,
 }
 
 pub(super) fn plan(source: &Inventory, here: &Destination) -> Plan {
-    let mut plan = Plan { items: settings(source, here), kept: Vec::new() };
+    let mut plan = Plan { items: plan_settings(source, here), name_conflicts: Vec::new() };
     let is_taken = |name: &str| {
         let name = name.to_ascii_lowercase();
-        here.nodes.contains_key(&name) && !here.copies.contains(&name)
+        here.nodes.contains_key(&name) && !here.imported_hosts.contains(&name)
     };
     for host in &source.hosts {
         let original = host.name();
         let what = format!("host {original}");
-        let name = if is_taken(original) { format!("{original}{OF_BOTH}") } else { original.to_owned() };
+        let name = if is_taken(original) { format!("{original}{CONFLICT_SUFFIX}") } else { original.to_owned() };
         if name != original && (is_taken(&name) || source.nodes.contains_key(&name.to_ascii_lowercase())) {
             plan.items.push(Item::stays_behind(what, format!("this name and {name} are already in use")));
-            plan.kept.push(original.to_owned());
+            plan.name_conflicts.push(original.to_owned());
             continue;
         }
-        for proxy in host.services.iter().filter(|service| is_of_mesh(service)) {
+        for proxy in host.services.iter().filter(|service| is_mesh_service(service)) {
             let what = format!("service {} on {original}", text(proxy, "ID"));
-            plan.items.push(Item::stays_behind(what, OF_MESH));
+            plan.items.push(Item::stays_behind(what, MESH_REASON));
         }
-        plan.items.push(Item { what, verdict: copy(host, &name, here) });
+        plan.items.push(Item { what, verdict: plan_host(host, &name, here) });
     }
     for query in &source.queries {
-        plan.items.extend(self::query(query, &source.datacenters.own, &here.queries));
+        plan.items.extend(plan_query(query, &source.datacenters.own, &here.queries));
     }
     plan
 }
 
-fn settings(source: &Inventory, here: &Destination) -> Vec<Item<Object>> {
+fn plan_settings(source: &Inventory, here: &Destination) -> Vec<Item<Object>> {
     let mut items = Vec::new();
     let there = &source.datacenters.own;
     if !there.eq_ignore_ascii_case(&here.datacenter) {
@@ -103,7 +103,7 @@ fn settings(source: &Inventory, here: &Destination) -> Vec<Item<Object>> {
     items
 }
 
-pub(super) fn is_of_mesh(service: &Value) -> bool {
+pub(super) fn is_mesh_service(service: &Value) -> bool {
     !text(service, "Kind").is_empty()
 }
 
@@ -112,12 +112,12 @@ fn is_same_service(own: &Value, other: &Value) -> bool {
     own["Service"] == other["Service"] && (own["ID"] == other["ID"] || own["Port"] == other["Port"])
 }
 
-fn copy(host: &Host, name: &str, here: &Destination) -> Verdict<Object> {
-    let namesake = here.namesakes.get(&host.name().to_ascii_lowercase());
+fn plan_host(host: &Host, name: &str, here: &Destination) -> Verdict<Object> {
+    let namesake = here.same_name_hosts.get(&host.name().to_ascii_lowercase());
     let own = namesake.map_or(&[][..], |namesake| namesake.services.as_slice());
     let mut copy = host.clone();
-    copy.retain(|service| !is_of_mesh(service) && !own.iter().any(|own| is_same_service(own, service)));
-    if copy.services.is_empty() && copy.checks.iter().all(|check| check["CheckID"] == LIVENESS) {
+    copy.retain(|service| !is_mesh_service(service) && !own.iter().any(|own| is_same_service(own, service)));
+    if copy.services.is_empty() && copy.checks.iter().all(|check| check["CheckID"] == LIVENESS_CHECK) {
         // An external host has no such check, and may be registered only for its name in DNS.
         if namesake.is_some() {
             return Verdict::NotNeeded("it is registered here with all of its services".to_owned());
@@ -133,7 +133,7 @@ fn copy(host: &Host, name: &str, here: &Destination) -> Verdict<Object> {
 }
 
 /// Returns the verdict on a prepared query, and on its failover if that is lost.
-pub(super) fn query(query: &Value, datacenter: &str, known: &[Value]) -> Vec<Item<Object>> {
+pub(super) fn plan_query(query: &Value, datacenter: &str, known: &[Value]) -> Vec<Item<Object>> {
     let name = text(query, "Name");
     let what = format!("prepared query {}", if name.is_empty() { text(query, "ID") } else { name });
     if !text(query, "Session").is_empty() {
@@ -156,7 +156,7 @@ pub(super) fn query(query: &Value, datacenter: &str, known: &[Value]) -> Vec<Ite
         Some(_) => {
             Verdict::StaysBehind("this cluster has another one of this name; delete it to import this one".to_owned())
         }
-        None if body["Token"] == HIDDEN => Verdict::StaysBehind(
+        None if body["Token"] == HIDDEN_SECRET => Verdict::StaysBehind(
             "the other cluster does not reveal its token; create it here with that token".to_owned(),
         ),
         None => Verdict::ComesAlong(Object::Query(body)),
@@ -167,7 +167,7 @@ pub(super) fn query(query: &Value, datacenter: &str, known: &[Value]) -> Vec<Ite
 
 /// Compares two queries. Their tokens may be hidden, so it only matters whether they have one.
 pub(super) fn is_same_query(one: &Value, other: &Value) -> bool {
-    ["Template", "Service", "DNS"].iter().all(|member| essence(&one[*member]) == essence(&other[*member]))
+    ["Template", "Service", "DNS"].iter().all(|field| without_empty(&one[*field]) == without_empty(&other[*field]))
         && text(one, "Token").is_empty() == text(other, "Token").is_empty()
 }
 
@@ -203,16 +203,16 @@ mod tests {
         };
         let here = Destination {
             nodes: nodes(&["old", "both", "odd", "odd-consul"]),
-            copies: ["old".to_owned()].into(),
+            imported_hosts: ["old".to_owned()].into(),
             ..Destination::default()
         };
-        let Plan { items, kept } = plan(&source, &here);
+        let Plan { items, name_conflicts } = plan(&source, &here);
         let names = items.iter().filter_map(|item| match &item.verdict {
             Verdict::ComesAlong(Object::Host { original, copy }) => Some((original.as_str(), copy.name())),
             _ => None,
         });
         assert_eq!(names.collect::<Vec<_>>(), [("Both", "Both-consul"), ("new", "new"), ("Old", "Old")]);
-        assert_eq!(kept, ["odd"]);
+        assert_eq!(name_conflicts, ["odd"]);
         assert!(
             is_same_cluster(&nodes(&["a", "b"]), &nodes(&["b"])) && !is_same_cluster(&nodes(&["a"]), &nodes(&["b"]))
         );

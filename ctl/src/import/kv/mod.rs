@@ -8,7 +8,7 @@ pub(crate) mod progress_file;
 use crate::{
     context::Context,
     keys::{
-        entries::{Entry, Objects},
+        entries::{Entry, ObjectReader},
         writes::{Reply, Write, request},
     },
 };
@@ -25,7 +25,7 @@ use std::{
 /// Bytes of the file that are read at a time.
 const READ_BYTES: usize = 256 * 1024;
 /// The end of the error message for a file in another format.
-const EXPECTED: &str = "expected an export of `konsulctl kv export` or `consul kv export`";
+const FORMAT_HINT: &str = "expected an export of `konsulctl kv export` or `consul kv export`";
 
 /// How batches are sent.
 #[derive(Debug, Clone, Copy)]
@@ -33,7 +33,7 @@ pub(crate) struct Options {
     /// Number of concurrent batches.
     pub(crate) in_flight: u32,
     /// How long a batch is retried.
-    pub(crate) retry: Duration,
+    pub(crate) retry_timeout: Duration,
 }
 
 /// Sends every batch, and returns the number of entries in the whole file. `skipped`: those before the first batch.
@@ -68,7 +68,7 @@ pub(crate) async fn send_all(
             return Ok(confirmed);
         }
         keys.push_back(batch_keys);
-        under_way.push_back(send(batch, options.retry, context).boxed_local());
+        under_way.push_back(send(batch, options.retry_timeout, context).boxed_local());
     }
 }
 
@@ -76,7 +76,7 @@ pub(crate) async fn send_all(
 pub(crate) struct Entries<R> {
     source: R,
     decoder: Option<Decoder>,
-    objects: Objects,
+    objects: ObjectReader,
     chunk: Vec<u8>,
     /// Number of entries to skip at the beginning.
     skip: u64,
@@ -87,26 +87,26 @@ impl<R: Read> Iterator for Entries<R> {
     type Item = anyhow::Result<Write>;
 
     fn next(&mut self) -> Option<anyhow::Result<Write>> {
-        self.entry().transpose()
+        self.next_entry().transpose()
     }
 }
 
 impl<R: Read> Entries<R> {
     pub(crate) fn new(source: R, skip: u64, prefix: String) -> Self {
         let (decoder, chunk) = (Some(Decoder::default()), vec![0; READ_BYTES]);
-        Self { source, decoder, objects: Objects::default(), chunk, skip, prefix }
+        Self { source, decoder, objects: ObjectReader::default(), chunk, skip, prefix }
     }
 
-    fn entry(&mut self) -> anyhow::Result<Option<Write>> {
+    fn next_entry(&mut self) -> anyhow::Result<Option<Write>> {
         loop {
             let number = self.objects.count() + 1;
-            if let Some(entry) = self.objects.next().context(EXPECTED)? {
+            if let Some(entry) = self.objects.next().context(FORMAT_HINT)? {
                 if number <= self.skip {
                     continue;
                 }
-                return write(&entry, &self.prefix).with_context(|| format!("read entry {number}")).map(Some);
+                return to_write(&entry, &self.prefix).with_context(|| format!("read entry {number}")).map(Some);
             }
-            if !self.read()? {
+            if !self.read_chunk()? {
                 self.objects.end()?;
                 return Ok(None);
             }
@@ -114,7 +114,7 @@ impl<R: Read> Entries<R> {
     }
 
     /// Reads a part of the file. Returns `false` at its end.
-    fn read(&mut self) -> anyhow::Result<bool> {
+    fn read_chunk(&mut self) -> anyhow::Result<bool> {
         let Some(decoder) = &mut self.decoder else { return Ok(false) };
         let n = self.source.read(&mut self.chunk).context("read the entries")?;
         if n > 0 {
@@ -126,16 +126,16 @@ impl<R: Read> Entries<R> {
     }
 }
 
-fn write(entry: &Entry<'_>, prefix: &str) -> anyhow::Result<Write> {
+fn to_write(entry: &Entry<'_>, prefix: &str) -> anyhow::Result<Write> {
     let value = entry.bytes().context("the value is not base64")?;
     let key = [prefix.as_bytes(), &entry.name()?].concat();
     Ok(Write { key, value: Some((value, entry.flags)), index: None })
 }
 
 /// Writes a batch. Setting a key twice is harmless, so the request may be repeated. Returns the number of entries in the batch.
-async fn send(writes: Vec<Write>, patience: Duration, context: &Context) -> anyhow::Result<usize> {
+async fn send(writes: Vec<Write>, timeout: Duration, context: &Context) -> anyhow::Result<usize> {
     let count = writes.len();
-    let reply: Reply = context.client.json_within(&request(writes, false)?, patience).await?;
+    let reply: Reply = context.client.json_with_retry(&request(writes, false)?, timeout).await?;
     ensure!(reply.written()? == count, "the server wrote only a part of a batch of {count} keys");
     Ok(count)
 }

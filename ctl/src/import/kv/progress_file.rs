@@ -1,6 +1,6 @@
 //! The progress of an import, in a file beside the imported one, so that an interrupted import can continue.
 
-use crate::file::{self, WholeFile};
+use crate::file::{self, AtomicFile};
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -10,7 +10,7 @@ use std::{
 };
 
 /// The minimum interval between two writes. Each write costs a sync, and entries that the file lacks are only imported again.
-const EVERY: Duration = Duration::from_millis(500);
+const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The content of the progress file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ struct Progress {
 pub(crate) struct ProgressFile {
     path: PathBuf,
     progress: Progress,
-    written: Instant,
+    written_at: Instant,
 }
 
 impl ProgressFile {
@@ -47,7 +47,7 @@ impl ProgressFile {
             }
             Some(old) => old,
         };
-        Ok(Self { path, progress, written: Instant::now() })
+        Ok(Self { path, progress, written_at: Instant::now() })
     }
 
     /// Returns the number of entries that need not be imported again.
@@ -58,7 +58,7 @@ impl ProgressFile {
     /// Records the number of entries that the server has confirmed.
     pub(crate) fn confirm(&mut self, confirmed: u64) -> anyhow::Result<()> {
         self.progress.confirmed = confirmed;
-        if self.written.elapsed() < EVERY {
+        if self.written_at.elapsed() < WRITE_INTERVAL {
             return Ok(());
         }
         self.write()
@@ -67,8 +67,8 @@ impl ProgressFile {
     /// Writes the progress for a later `--resume`.
     pub(crate) fn write(&mut self) -> anyhow::Result<()> {
         let bytes = serde_json::to_vec(&self.progress).context("encode the import's state")?;
-        WholeFile::save(self.path.clone(), &bytes)?;
-        self.written = Instant::now();
+        AtomicFile::save(self.path.clone(), &bytes)?;
+        self.written_at = Instant::now();
         Ok(())
     }
 

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 /// Returns a client for the cluster that is imported. Without a file, it sends the same token as to this cluster.
 pub(crate) fn source(from: &Server, token_file: Option<&str>, context: &Context) -> anyhow::Result<Client> {
-    let token = token_file.map(bearer::in_file).transpose()?;
-    Ok(context.client.with(vec![from.clone()], Duration::MAX).named_by(Source::Flag).by(token))
+    let token = token_file.map(bearer::read_token_file).transpose()?;
+    Ok(context.client.with_servers(vec![from.clone()], Duration::MAX).with_source(Source::Flag).with_token(token))
 }
 
 /// The datacenters that a cluster knows.
@@ -57,9 +57,9 @@ pub(crate) async fn may_hide_entries(cluster: &Client) -> anyhow::Result<bool> {
 }
 
 /// Writes an object. Returns the reason if the cluster refuses this object, and an error if it would accept no other one either.
-pub(crate) async fn refusal(request: &ApiRequest, cluster: &Client) -> anyhow::Result<Option<String>> {
-    match cluster.ask(request).await {
-        Ok(answer) => Ok(answer.bytes().await.map(|_| None)?),
+pub(crate) async fn try_write(request: &ApiRequest, cluster: &Client) -> anyhow::Result<Option<String>> {
+    match cluster.send_ok(request).await {
+        Ok(response) => Ok(response.bytes().await.map(|_| None)?),
         Err(error) if error.is_leaderless() || matches!(error.status(), None | Some(401 | 403)) => Err(error.into()),
         Err(error) => Ok(Some(error.to_string())),
     }

@@ -6,7 +6,7 @@
 mod cluster;
 mod verdict;
 
-pub(crate) use cluster::{Datacenters, may_hide_entries, refusal, source};
+pub(crate) use cluster::{Datacenters, may_hide_entries, source, try_write};
 pub(crate) use verdict::{Forecast, Item, Report, Verdict};
 
 /// The id of the policy `global-management`, which every cluster has.

@@ -44,7 +44,7 @@ impl<T> Item<T> {
     /// Returns the line for a report if it stays behind.
     pub(crate) fn loss(self) -> Option<String> {
         let mut report = Report::default();
-        report.admit(&self.what, self.verdict);
+        report.record_verdict(&self.what, self.verdict);
         report.left.pop()
     }
 
@@ -70,22 +70,22 @@ pub(crate) struct Report {
 
 impl Report {
     /// Returns the object if it comes along, and otherwise records the verdict.
-    pub(crate) fn admit<T>(&mut self, what: &str, verdict: Verdict<T>) -> Option<T> {
+    pub(crate) fn record_verdict<T>(&mut self, what: &str, verdict: Verdict<T>) -> Option<T> {
         match verdict {
             Verdict::ComesAlong(object) => return Some(object),
             Verdict::NotNeeded(why) => self.not_needed.push(format!("{what}: {why}")),
-            Verdict::StaysBehind(why) => self.leave(what, &why),
+            Verdict::StaysBehind(why) => self.record_loss(what, &why),
         }
         None
     }
 
     /// Records that something stays behind.
-    pub(crate) fn leave(&mut self, what: &str, why: &str) {
+    pub(crate) fn record_loss(&mut self, what: &str, why: &str) {
         self.left.push(format!("{what}: {why}"));
     }
 
     /// Returns the lines that follow the summary of an import, each after a line break.
-    pub(crate) fn in_words(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let mut text: String = self.notes.iter().flat_map(|note| ["\n", note.as_str()]).collect();
         if !self.left.is_empty() {
             text.push_str(&format!("\nnot imported:\n  {}", self.left.join("\n  ")));

@@ -4,11 +4,11 @@
 
 use super::{
     dns::Subject,
-    http::Read,
+    http::HttpRead,
     observation::Difference,
-    requests::Content,
+    requests::RequestKind,
     scope::Scope,
-    tokens::{Caller, Lists},
+    tokens::{AclLists, Caller},
 };
 use crate::{
     client::{ApiRequest, Client},
@@ -24,28 +24,30 @@ pub(super) struct Changes<'s> {
     scope: &'s Scope<'s>,
     services: BTreeMap<String, bool>,
     /// Those of Consul and of Konsul.
-    lists: Option<[Lists; 2]>,
+    acl_lists: Option<[AclLists; 2]>,
 }
 
 impl<'s> Changes<'s> {
     pub(super) fn new(scope: &'s Scope<'s>) -> Self {
-        Self { scope, services: BTreeMap::new(), lists: None }
+        Self { scope, services: BTreeMap::new(), acl_lists: None }
     }
 
-    pub(super) async fn explain(&mut self, content: &Content, difference: &Difference) -> anyhow::Result<bool> {
+    pub(super) async fn explain(&mut self, content: &RequestKind, difference: &Difference) -> anyhow::Result<bool> {
         match content {
-            Content::Dns(lookup) => match &lookup.subject {
+            RequestKind::Dns(lookup) => match &lookup.subject {
                 Subject::Service(name) => self.has_service_changed(name).await,
                 Subject::Query(name) => self.has_query_changed(name).await,
                 Subject::OwnNode(_) | Subject::Foreign => Ok(false),
             },
-            Content::Http(Read::Headers | Read::ForeignHost | Read::WithoutCertificate, _) => Ok(false),
-            Content::Http(_, caller) if self.has_token_changed(caller).await? => Ok(true),
-            Content::Http(read, _) => match (read, &difference.item) {
-                (Read::Services, Some(name)) | (Read::Instances(name), Some(_)) => self.has_service_changed(name).await,
+            RequestKind::Http(HttpRead::Headers | HttpRead::ForeignHost | HttpRead::WithoutCertificate, _) => Ok(false),
+            RequestKind::Http(_, caller) if self.has_token_changed(caller).await? => Ok(true),
+            RequestKind::Http(read, _) => match (read, &difference.item) {
+                (HttpRead::Services, Some(name)) | (HttpRead::Instances(name), Some(_)) => {
+                    self.has_service_changed(name).await
+                }
                 // Sessions are not copied yet, and some take their keys with them.
-                (Read::Key(_), Some(_)) => Ok(self
-                    .unchanged(&self.scope.consul, read.path())
+                (HttpRead::Key(_), Some(_)) => Ok(self
+                    .list_if_unchanged(&self.scope.consul, read.path())
                     .await?
                     .is_none_or(|all| all.iter().any(|it| !text(it, "Session").is_empty()))),
                 _independent_of_data => Ok(false),
@@ -54,8 +56,8 @@ impl<'s> Changes<'s> {
     }
 
     /// Returns a list of Consul, unless it has changed after the copy.
-    async fn unchanged(&self, consul: &Client, path: Path) -> anyhow::Result<Option<Vec<Value>>> {
-        let response = Box::pin(consul.ask_or(&ApiRequest::get(path), StatusCode::NOT_FOUND)).await?;
+    async fn list_if_unchanged(&self, consul: &Client, path: Path) -> anyhow::Result<Option<Vec<Value>>> {
+        let response = Box::pin(consul.send_accepting(&ApiRequest::get(path), StatusCode::NOT_FOUND)).await?;
         let has_changed = response.index() > Some(self.scope.copied_index);
         Ok(Some(response.list().await?).filter(|_| !has_changed))
     }
@@ -64,8 +66,8 @@ impl<'s> Changes<'s> {
         if let Some(known) = self.services.get(name) {
             return Ok(*known);
         }
-        let path = Read::Instances(name.to_owned()).path();
-        let has_changed = match self.unchanged(&self.scope.dns.consul, path.clone()).await? {
+        let path = HttpRead::Instances(name.to_owned()).path();
+        let has_changed = match self.list_if_unchanged(&self.scope.dns.consul, path.clone()).await? {
             Some(in_consul) => has_health_changed(&in_consul, &Box::pin(self.scope.dns.konsul.list(path)).await?),
             None => true,
         };
@@ -87,11 +89,12 @@ impl<'s> Changes<'s> {
     async fn has_token_changed(&mut self, caller: &Caller) -> anyhow::Result<bool> {
         let scope = self.scope;
         let Some(accessor) = caller.accessor.as_ref().filter(|_| scope.is_server) else { return Ok(false) };
-        let [consul, konsul] = match &mut self.lists {
+        let [consul, konsul] = match &mut self.acl_lists {
             Some(lists) => lists,
-            unread => {
-                unread.insert([Box::pin(Lists::read(&scope.consul)).await?, Box::pin(Lists::read(scope.konsul)).await?])
-            }
+            unread => unread.insert([
+                Box::pin(AclLists::read(&scope.consul)).await?,
+                Box::pin(AclLists::read(scope.konsul)).await?,
+            ]),
         };
         Ok(consul.has_changed(accessor, konsul, scope.copied_index))
     }

@@ -14,7 +14,7 @@ use tokio::{
 /// The first code for local use (RFC 6891).
 const SECRET_OPTION: u16 = 65_001;
 /// With this size, both systems reply as to a client without EDNS.
-const PLAIN_BYTES: u16 = 512;
+const UDP_PAYLOAD_BYTES: u16 = 512;
 /// A reply with more records may be a random selection, even over TCP.
 const RECORDS_MAX: usize = 200;
 pub(super) const TTL_ITEM: &str = "the TTL";
@@ -67,7 +67,9 @@ impl Lookup {
         message.add_query(Query::query(Name::from_ascii(self.name() + ".")?, self.kind));
         if let Some(secret) = secret {
             let mut edns = Edns::new();
-            edns.set_max_payload(PLAIN_BYTES).options_mut().insert(EdnsOption::Unknown(SECRET_OPTION, secret.into()));
+            edns.set_max_payload(UDP_PAYLOAD_BYTES)
+                .options_mut()
+                .insert(EdnsOption::Unknown(SECRET_OPTION, secret.into()));
             message.set_edns(edns);
         }
         Ok(message.to_vec()?)
@@ -95,18 +97,18 @@ impl Lookup {
         let is_alias = reply.answers.iter().any(|record| record.record_type() == RecordType::CNAME);
         let mut observation = match reply.metadata.response_code {
             // The alias is that of a random instance.
-            ResponseCode::NoError if is_alias => return Observation::of("an alias"),
-            ResponseCode::NoError if records.is_empty() => return Observation::of("no record"),
-            ResponseCode::NoError => Observation::of("an answer"),
-            ResponseCode::ServFail | ResponseCode::Refused => return Observation::of("SERVFAIL or REFUSED"),
-            code => return Observation::of(format!("{code:?}").to_uppercase()),
+            ResponseCode::NoError if is_alias => return Observation::with_status("an alias"),
+            ResponseCode::NoError if records.is_empty() => return Observation::with_status("no record"),
+            ResponseCode::NoError => Observation::with_status("an answer"),
+            ResponseCode::ServFail | ResponseCode::Refused => return Observation::with_status("SERVFAIL or REFUSED"),
+            code => return Observation::with_status(format!("{code:?}").to_uppercase()),
         };
         if self.subject == Subject::Foreign {
             return observation;
         }
         observation.items.extend(records.first().map(|record| (TTL_ITEM.to_owned(), format!("{} s", record.ttl))));
         if self.is_tcp && records.len() <= RECORDS_MAX {
-            observation.list(records.iter().map(|record| match &record.data {
+            observation.add_items(records.iter().map(|record| match &record.data {
                 RData::SRV(service) => format!("port {}", service.port),
                 address => address.to_string(),
             }));

@@ -28,11 +28,11 @@ const SECRET_HEADER: &str = "x-konsul-comparison";
 /// A reverse proxy on the host forwards such a name.
 const FOREIGN_HOST: &str = "consul.example.com";
 /// The beginnings of the headers that the systems send by themselves.
-const OWN_HEADERS: [&str; 7] =
+const BUILTIN_HEADERS: [&str; 7] =
     ["x-consul-", "content-length", "content-type", "date", "vary", "connection", "transfer-"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Read {
+pub(super) enum HttpRead {
     /// Only the status counts, because the content describes the system itself, or is not copied yet.
     Status(&'static str),
     Headers,
@@ -47,7 +47,7 @@ pub(super) enum Read {
     Permissions(Vec<Permission>),
 }
 
-impl fmt::Display for Read {
+impl fmt::Display for HttpRead {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ForeignHost => write!(formatter, "a request for the host name {FOREIGN_HOST}"),
@@ -59,7 +59,7 @@ impl fmt::Display for Read {
     }
 }
 
-impl Read {
+impl HttpRead {
     pub(super) fn path(&self) -> Path {
         match self {
             Self::Status(path) => Path::new(path),
@@ -77,36 +77,37 @@ impl Read {
         // A missing key is a matter of the data, which clients change. A refusal is not.
         let is_absent = status == StatusCode::NOT_FOUND && matches!(self, Self::Key(_) | Self::Prefix(_));
         if status != StatusCode::OK && !is_absent {
-            return Ok(Observation::of(format!("status {}", status.as_u16())));
+            return Ok(Observation::with_status(format!("status {}", status.as_u16())));
         }
-        let mut seen = Observation::of("served");
+        let mut seen = Observation::with_status("served");
         let json = || serde_json::from_slice::<Value>(body);
         match self {
             Self::Status(_) | Self::ForeignHost | Self::WithoutCertificate | Self::Prefix(_) => {}
             Self::Headers => {
-                let added = headers.keys().filter(|name| !OWN_HEADERS.iter().any(|own| name.as_str().starts_with(own)));
-                seen.list(added.map(|name| format!("the header {name}")));
+                let added =
+                    headers.keys().filter(|name| !BUILTIN_HEADERS.iter().any(|own| name.as_str().starts_with(own)));
+                seen.add_items(added.map(|name| format!("the header {name}")));
             }
-            Self::Services => seen.list(json()?.as_object().into_iter().flatten().map(|(name, _)| name.clone())),
-            Self::Instances(_) => seen.list(json()?.as_array().into_iter().flatten().map(instance)),
-            Self::OwnNode(_) => seen.list(json()?["Node"]["Address"].as_str().map(|_| "the host".to_owned())),
+            Self::Services => seen.add_items(json()?.as_object().into_iter().flatten().map(|(name, _)| name.clone())),
+            Self::Instances(_) => seen.add_items(json()?.as_array().into_iter().flatten().map(describe_instance)),
+            Self::OwnNode(_) => seen.add_items(json()?["Node"]["Address"].as_str().map(|_| "the host".to_owned())),
             Self::Key(_) if is_absent => {}
             Self::Key(_) => {
                 let entry = &json()?[0];
-                seen.list(["the key".to_owned()]);
+                seen.add_items(["the key".to_owned()]);
                 seen.secret = Some(format!("{} {}", entry["Flags"], text(entry, "Value")));
             }
-            Self::Permissions(asked) => {
+            Self::Permissions(requested) => {
                 let verdicts: Vec<Value> = serde_json::from_slice(body)?;
                 let verdicts = verdicts.iter().map(|it| if it["Allow"] == true { "allowed" } else { "denied" });
-                seen.items.extend(asked.iter().map(ToString::to_string).zip(verdicts.map(str::to_owned)));
+                seen.items.extend(requested.iter().map(ToString::to_string).zip(verdicts.map(str::to_owned)));
             }
         }
         Ok(seen)
     }
 }
 
-fn instance(entry: &Value) -> String {
+fn describe_instance(entry: &Value) -> String {
     let service = &entry["Service"];
     let owner = if text(service, "Address").is_empty() { &entry["Node"] } else { service };
     format!("{} at {}:{}", text(service, "ID"), text(owner, "Address"), service["Port"].as_u64().unwrap_or(0))
@@ -121,13 +122,13 @@ pub(super) struct Connections(HashMap<(SocketAddr, Option<IpAddr>), Connection>)
 impl Connections {
     pub(super) async fn send(
         &mut self,
-        read: &Read,
+        read: &HttpRead,
         caller: &Caller,
         endpoint: &Endpoint,
     ) -> anyhow::Result<Observation> {
-        if *read == Read::WithoutCertificate {
+        if *read == HttpRead::WithoutCertificate {
             let is_refused = Box::pin(tls::needs_certificate(endpoint.address)).await?;
-            return Ok(Observation::of(if is_refused { "refused" } else { "served" }));
+            return Ok(Observation::with_status(if is_refused { "refused" } else { "served" }));
         }
         let key = (endpoint.address, endpoint.source);
         let mut connection = match self.0.remove(&key).filter(|(sender, _)| !sender.is_closed()) {
@@ -147,25 +148,25 @@ async fn connect(endpoint: &Endpoint) -> anyhow::Result<Connection> {
         socket.bind(SocketAddr::new(source, 0))?;
     }
     // Twice, because the port may change hands in between.
-    ensure!((endpoint.owns)(address), "another process has {address}");
+    ensure!((endpoint.owns_address)(address), "another process has {address}");
     let stream = socket.connect(address).await?;
-    ensure!((endpoint.owns)(address), "another process has {address}");
+    ensure!((endpoint.owns_address)(address), "another process has {address}");
     stream.set_nodelay(true)?;
     let stream: Stream = if endpoint.is_encrypted {
         Box::new(Box::pin(tls::connect(&address.ip().to_string(), stream)).await?)
     } else {
         Box::new(stream)
     };
-    Ok(connection::begin(stream).await?)
+    Ok(connection::start_http(stream).await?)
 }
 
 async fn exchange(
     (sender, _): &mut Connection,
-    read: &Read,
+    read: &HttpRead,
     caller: &Caller,
     endpoint: &Endpoint,
 ) -> anyhow::Result<Observation> {
-    let host = if *read == Read::ForeignHost { FOREIGN_HOST.to_owned() } else { endpoint.address.to_string() };
+    let host = if *read == HttpRead::ForeignHost { FOREIGN_HOST.to_owned() } else { endpoint.address.to_string() };
     let mut request = Request::get(read.path().as_str()).header(HOST, host);
     if let Some(secret) = &endpoint.secret {
         request = request.header(SECRET_HEADER, secret);
@@ -174,7 +175,7 @@ async fn exchange(
         request = request.header(TOKEN, token);
     }
     let request = match read {
-        Read::Permissions(asked) => request.method(Method::POST).body(serde_json::to_vec(asked)?.into()),
+        HttpRead::Permissions(requested) => request.method(Method::POST).body(serde_json::to_vec(requested)?.into()),
         _without_body => request.body(Full::default()),
     };
     sender.ready().await?;
@@ -191,7 +192,7 @@ mod tests {
     use serde_json::json;
     use std::{io::ErrorKind, net::TcpListener, rc::Rc};
 
-    fn compared(read: &Read, bodies: [Value; 2]) -> Vec<Difference> {
+    fn compare_bodies(read: &HttpRead, bodies: [Value; 2]) -> Vec<Difference> {
         let [consul, konsul] =
             bodies.map(|it| read.observe(StatusCode::OK, &HeaderMap::new(), it.to_string().as_bytes()).unwrap());
         differences(&consul, &konsul)
@@ -199,17 +200,17 @@ mod tests {
 
     #[test]
     fn a_key_may_have_other_indexes_but_no_other_value() {
-        let read = Read::Key("a".to_owned());
+        let read = HttpRead::Key("a".to_owned());
         let entry = |value: &str, index: u64| json!([{ "Value": value, "ModifyIndex": index }]);
-        assert_eq!(compared(&read, [entry("YQ==", 1), entry("YQ==", 2)]), []);
-        assert_eq!(compared(&read, [entry("YQ==", 1), entry("Yg==", 1)]).len(), 1);
+        assert_eq!(compare_bodies(&read, [entry("YQ==", 1), entry("YQ==", 2)]), []);
+        assert_eq!(compare_bodies(&read, [entry("YQ==", 1), entry("Yg==", 1)]).len(), 1);
     }
 
     #[test]
     fn a_difference_in_permissions_names_the_permission() {
-        let read = Read::Permissions(Permission::on("key", "a").into());
-        let found = compared(&read, [false, true].map(|allow| json!([{ "Allow": true }, { "Allow": allow }])));
-        let lines: Vec<String> = found.iter().map(Difference::in_words).collect();
+        let read = HttpRead::Permissions(Permission::read_and_write("key", "a").into());
+        let found = compare_bodies(&read, [false, true].map(|allow| json!([{ "Allow": true }, { "Allow": allow }])));
+        let lines: Vec<String> = found.iter().map(Difference::describe).collect();
         assert_eq!(lines, [r#"key:write on "a" is denied in Consul, allowed in Konsul"#]);
     }
 
@@ -218,7 +219,8 @@ mod tests {
         let other = TcpListener::bind("127.0.0.1:0").unwrap();
         other.set_nonblocking(true).unwrap();
         let address = other.local_addr().unwrap();
-        let endpoint = Endpoint { address, is_encrypted: false, source: None, secret: None, owns: Rc::new(|_| false) };
+        let endpoint =
+            Endpoint { address, is_encrypted: false, source: None, secret: None, owns_address: Rc::new(|_| false) };
         assert!(connect(&endpoint).await.is_err());
         assert_eq!(other.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
     }

@@ -15,9 +15,9 @@ pub(super) use scope::{DnsScope, Endpoint, Listener, Scope};
 use super::loss::{LossKind, Losses};
 use changes::Changes;
 use dns::{Subject, TTL_ITEM};
-use http::{Connections, Read};
+use http::{Connections, HttpRead};
 use observation::{Difference, MISSING, Observation, differences};
-use requests::{Content, Request};
+use requests::{Request, RequestKind};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -42,18 +42,18 @@ struct Comparison<'s> {
     consul: Connections,
     konsul: Connections,
     /// The number of requests whose differences were all due to later changes.
-    explained: usize,
+    explained_count: usize,
 }
 
 pub(super) async fn run(scope: &Scope<'_>) -> anyhow::Result<Losses> {
     let began = Instant::now();
-    let late = |what: &str| Losses::of(LossKind::NotCompared, [format!("the time did not suffice {what}")]);
-    let Ok(requests) = timeout(FIRST_ROUND_TIMEOUT, Box::pin(requests::of_host(scope))).await else {
+    let late = |what: &str| Losses::with_kind(LossKind::NotCompared, [format!("the time did not suffice {what}")]);
+    let Ok(requests) = timeout(FIRST_ROUND_TIMEOUT, Box::pin(requests::for_host(scope))).await else {
         return Ok(late("to list the services, keys and tokens"));
     };
     let requests = requests?;
     let mut comparison =
-        Comparison { scope, consul: Connections::default(), konsul: Connections::default(), explained: 0 };
+        Comparison { scope, consul: Connections::default(), konsul: Connections::default(), explained_count: 0 };
     let mut losses = Losses::default();
     let mut findings = Vec::new();
     for (sent, request) in requests.iter().enumerate() {
@@ -63,11 +63,11 @@ pub(super) async fn run(scope: &Scope<'_>) -> anyhow::Result<Losses> {
         }
         findings.extend(comparison.send(request).await);
     }
-    if timeout_at(began + TOTAL_TIMEOUT, Box::pin(comparison.retain_lasting(&mut findings))).await.is_err() {
+    if timeout_at(began + TOTAL_TIMEOUT, Box::pin(comparison.retain_persistent(&mut findings))).await.is_err() {
         losses.merge(&late("to confirm that the differences last"));
     }
     for Finding { request, kind, differences } in &findings {
-        let words: Vec<String> = differences.iter().take(DIFFERENCES_PER_LINE_MAX).map(Difference::in_words).collect();
+        let words: Vec<String> = differences.iter().take(DIFFERENCES_PER_LINE_MAX).map(Difference::describe).collect();
         let rest = if differences.len() > words.len() { "; and more" } else { "" };
         losses.add(*kind, [format!("{request}: {}{rest}", words.join("; "))]);
     }
@@ -78,15 +78,15 @@ pub(super) async fn run(scope: &Scope<'_>) -> anyhow::Result<Losses> {
         "of {} requests, {} differ, and {} were not compared because their subject changed after the copy",
         requests.len(),
         findings.len(),
-        comparison.explained
+        comparison.explained_count
     );
     Ok(losses)
 }
 
-async fn observe(content: &Content, endpoint: &Endpoint, connections: &mut Connections) -> Observation {
+async fn observe(content: &RequestKind, endpoint: &Endpoint, connections: &mut Connections) -> Observation {
     let sent = match content {
-        Content::Dns(lookup) => timeout(RESPONSE_TIMEOUT, Box::pin(lookup.send(endpoint))).await,
-        Content::Http(read, caller) => {
+        RequestKind::Dns(lookup) => timeout(RESPONSE_TIMEOUT, Box::pin(lookup.send(endpoint))).await,
+        RequestKind::Http(read, caller) => {
             timeout(RESPONSE_TIMEOUT, Box::pin(connections.send(read, caller, endpoint))).await
         }
     };
@@ -105,26 +105,26 @@ impl Comparison<'_> {
             observe(content, &listener.konsul, &mut self.konsul)
         );
         let mut differences = differences(&consul, &konsul);
-        if let Content::Http(Read::Headers, _) = content {
+        if let RequestKind::Http(HttpRead::Headers, _) = content {
             // Clients ignore further headers.
             differences.retain(|difference| difference.consul != MISSING);
         }
         let kind = match content {
             _ if consul.status.is_none() => LossKind::NotCompared,
             // `plan` names the settings behind these differences with the same kinds, so the operator need not accept a wider one.
-            Content::Dns(lookup) if lookup.subject == Subject::Foreign => LossKind::Recursors,
-            Content::Dns(_) if differences.iter().all(|it| it.item.as_deref() == Some(TTL_ITEM)) => {
+            RequestKind::Dns(lookup) if lookup.subject == Subject::Foreign => LossKind::Recursors,
+            RequestKind::Dns(_) if differences.iter().all(|it| it.item.as_deref() == Some(TTL_ITEM)) => {
                 LossKind::DnsRecords
             }
-            Content::Http(Read::Headers, _) if consul.status == konsul.status => LossKind::Headers,
-            Content::Dns(_) => LossKind::DnsAnswers,
-            Content::Http(Read::Permissions(_) | Read::WithoutCertificate, _) => LossKind::Permissions,
-            Content::Http(..) => LossKind::Responses,
+            RequestKind::Http(HttpRead::Headers, _) if consul.status == konsul.status => LossKind::Headers,
+            RequestKind::Dns(_) => LossKind::DnsAnswers,
+            RequestKind::Http(HttpRead::Permissions(_) | HttpRead::WithoutCertificate, _) => LossKind::Permissions,
+            RequestKind::Http(..) => LossKind::Responses,
         };
         (!differences.is_empty()).then_some(Finding { request, kind, differences })
     }
 
-    async fn retain_lasting(&mut self, findings: &mut Vec<Finding<'_>>) {
+    async fn retain_persistent(&mut self, findings: &mut Vec<Finding<'_>>) {
         for delay_ms in RETRY_DELAYS_MS {
             if findings.is_empty() {
                 return;
@@ -138,7 +138,7 @@ impl Comparison<'_> {
             for finding in &mut again {
                 finding.retain_unexplained(&mut changes).await;
             }
-            self.explained += again.extract_if(.., |finding| finding.differences.is_empty()).count();
+            self.explained_count += again.extract_if(.., |finding| finding.differences.is_empty()).count();
             *findings = again;
         }
     }

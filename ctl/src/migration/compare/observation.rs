@@ -24,11 +24,11 @@ pub(super) struct Difference {
 }
 
 impl Observation {
-    pub(super) fn of(status: impl Into<String>) -> Self {
+    pub(super) fn with_status(status: impl Into<String>) -> Self {
         Self { status: Some(status.into()), ..Self::default() }
     }
 
-    pub(super) fn list(&mut self, items: impl IntoIterator<Item = String>) {
+    pub(super) fn add_items(&mut self, items: impl IntoIterator<Item = String>) {
         self.items.extend(items.into_iter().map(|item| (item, "listed".to_owned())));
     }
 }
@@ -38,7 +38,7 @@ impl Difference {
         Self { item: item.map(str::to_owned), consul: consul.to_owned(), konsul: konsul.to_owned() }
     }
 
-    pub(super) fn in_words(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let item = self.item.as_ref().map(|item| format!("{} is ", item.replace(char::is_control, " ")));
         format!("{}{} in Consul, {} in Konsul", item.unwrap_or_default(), self.consul, self.konsul)
     }
@@ -64,8 +64,8 @@ mod tests {
     use super::*;
 
     fn response(items: &[&str], secret: &str) -> Observation {
-        let mut observation = Observation { secret: Some(secret.to_owned()), ..Observation::of("200") };
-        observation.list(items.iter().map(|item| (*item).to_owned()));
+        let mut observation = Observation { secret: Some(secret.to_owned()), ..Observation::with_status("200") };
+        observation.add_items(items.iter().map(|item| (*item).to_owned()));
         observation
     }
 
@@ -75,11 +75,11 @@ mod tests {
         for (consul, konsul, expected) in [
             (response(&["a", "b"], "s"), response(&["b", "a"], "s"), ""),
             (response(&["a", "b"], ""), response(&["b", "c"], ""), moved),
-            (response(&["a"], "s"), Observation::of("403"), "200 in Consul, 403 in Konsul"),
+            (response(&["a"], "s"), Observation::with_status("403"), "200 in Consul, 403 in Konsul"),
             (response(&[], "s"), response(&[], "t"), "the content is one value in Consul, another in Konsul"),
             (Observation::default(), Observation::default(), "no response in Consul, no response in Konsul"),
         ] {
-            let lines: Vec<String> = differences(&consul, &konsul).iter().map(Difference::in_words).collect();
+            let lines: Vec<String> = differences(&consul, &konsul).iter().map(Difference::describe).collect();
             assert_eq!(lines.join("; "), expected);
         }
     }

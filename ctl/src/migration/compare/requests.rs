@@ -2,16 +2,16 @@
 
 use super::{
     dns::{Lookup, Subject},
-    http::Read,
+    http::HttpRead,
     scope::{Listener, Scope},
-    tokens::{Caller, Lists, OTHER_NAME, Permission},
+    tokens::{AclLists, Caller, Permission, UNLISTED_NAME},
 };
 use crate::{
-    acl::ANONYMOUS,
+    acl::ANONYMOUS_TOKEN_ID,
     client::Client,
     import::acl::default_token,
     json::text,
-    path::{Path, cleaned},
+    path::{Path, normalized},
 };
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
@@ -31,7 +31,7 @@ const PERMISSIONS_PER_TOKEN_MAX: usize = 512;
 /// Consul accepts no more.
 const PERMISSIONS_PER_REQUEST_MAX: usize = 64;
 /// The service of the servers, whose port differs after every move.
-const SERVERS: &str = "consul";
+const SERVER_SERVICE: &str = "consul";
 const STATUS_PATHS: [&str; 9] = [
     "/v1/agent/self",
     "/v1/agent/services",
@@ -44,22 +44,22 @@ const STATUS_PATHS: [&str; 9] = [
     "/v1/query",
 ];
 
-pub(super) enum Content {
+pub(super) enum RequestKind {
     Dns(Lookup),
-    Http(Read, Rc<Caller>),
+    Http(HttpRead, Rc<Caller>),
 }
 
 pub(super) struct Request<'s> {
     pub(super) listener: &'s Listener,
-    pub(super) content: Content,
+    pub(super) content: RequestKind,
 }
 
 impl fmt::Display for Request<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let port = self.listener.consul.address.port();
         match &self.content {
-            Content::Dns(lookup) => write!(formatter, "{lookup} at port {port}"),
-            Content::Http(read, caller) => write!(formatter, "{read} at port {port}, {}", caller.description),
+            RequestKind::Dns(lookup) => write!(formatter, "{lookup} at port {port}"),
+            RequestKind::Http(read, caller) => write!(formatter, "{read} at port {port}, {}", caller.description),
         }
     }
 }
@@ -72,7 +72,7 @@ fn sample<T>(items: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>, co
 }
 
 /// Returns `null` if this host may not read the object, or if it was deleted meanwhile.
-async fn visible(system: &Client, path: impl Into<Path>) -> anyhow::Result<Value> {
+async fn get_or_null(system: &Client, path: impl Into<Path>) -> anyhow::Result<Value> {
     match Box::pin(system.get(path)).await {
         Err(error) if matches!(error.status(), Some(403 | 404)) => Ok(Value::Null),
         read => Ok(read?),
@@ -81,7 +81,7 @@ async fn visible(system: &Client, path: impl Into<Path>) -> anyhow::Result<Value
 
 /// The objects that requests name. Each system may know some that the other does not show.
 #[derive(Default)]
-struct Names {
+struct ObjectNames {
     services: BTreeSet<String>,
     own_services: BTreeSet<String>,
     queries: BTreeSet<String>,
@@ -89,21 +89,21 @@ struct Names {
     keys: Vec<String>,
 }
 
-impl Names {
+impl ObjectNames {
     async fn read(scope: &Scope<'_>) -> anyhow::Result<Self> {
         let mut names = Self { prefixes: vec![String::new()], ..Self::default() };
         for system in [&scope.dns.consul, scope.konsul] {
-            let all = visible(system, "/v1/catalog/services").await?;
+            let all = get_or_null(system, "/v1/catalog/services").await?;
             names.services.extend(all.as_object().into_iter().flatten().map(|(name, _)| name.clone()));
-            let own = visible(system, "/v1/agent/services").await?;
+            let own = get_or_null(system, "/v1/agent/services").await?;
             names
                 .own_services
                 .extend(own.as_object().into_iter().flatten().map(|(_, it)| text(it, "Service").to_owned()));
         }
-        names.services.remove(SERVERS);
-        names.own_services.remove(SERVERS);
-        let queries = visible(&scope.dns.consul, "/v1/query").await?;
-        for query in queries.as_array().into_iter().flatten().filter(|it| it["Service"]["Service"] != SERVERS) {
+        names.services.remove(SERVER_SERVICE);
+        names.own_services.remove(SERVER_SERVICE);
+        let queries = get_or_null(&scope.dns.consul, "/v1/query").await?;
+        for query in queries.as_array().into_iter().flatten().filter(|it| it["Service"]["Service"] != SERVER_SERVICE) {
             let service = names.services.first().filter(|_| !text(&query["Template"], "Type").is_empty());
             let name = format!("{}{}", text(query, "Name"), service.map_or("", String::as_str));
             // The id of a query without a name is a secret.
@@ -117,9 +117,9 @@ impl Names {
     async fn find_keys(&mut self, consul: &Client, prefixes_max: usize) -> anyhow::Result<()> {
         for position in 0..prefixes_max {
             let Some(prefix) = self.prefixes.get(position).cloned() else { break };
-            let listed = visible(consul, Read::Prefix(prefix.clone()).path()).await?;
+            let listed = get_or_null(consul, HttpRead::Prefix(prefix.clone()).path()).await?;
             let listed = listed.as_array().into_iter().flatten().filter_map(Value::as_str);
-            let listed = listed.filter(|name| *name != prefix && cleaned(name.as_bytes()).is_none());
+            let listed = listed.filter(|name| *name != prefix && normalized(name.as_bytes()).is_none());
             let (prefixes, keys): (Vec<_>, Vec<_>) = listed.map(str::to_owned).partition(|name| name.ends_with('/'));
             self.prefixes.extend(sample(prefixes, prefixes_max));
             self.keys.extend(keys.into_iter().next());
@@ -132,22 +132,24 @@ impl Names {
     }
 
     fn permissions(&self) -> BTreeSet<Permission> {
-        let services = self.services(SAMPLE_MAX).into_iter().flat_map(|name| Permission::on("service", &name));
-        services.chain(self.keys.iter().flat_map(|key| Permission::on("key", key))).collect()
+        let services =
+            self.services(SAMPLE_MAX).into_iter().flat_map(|name| Permission::read_and_write("service", &name));
+        services.chain(self.keys.iter().flat_map(|key| Permission::read_and_write("key", key))).collect()
     }
 
-    fn reads(&self, host: &str) -> Vec<Read> {
-        let mut reads = vec![Read::Services, Read::OwnNode(host.to_owned()), Read::Key(OTHER_NAME.to_owned())];
-        reads.extend(STATUS_PATHS.map(Read::Status));
-        reads.extend(self.services(SAMPLE_MAX).into_iter().filter(|name| !name.contains('/')).map(Read::Instances));
+    fn reads(&self, host: &str) -> Vec<HttpRead> {
+        let mut reads =
+            vec![HttpRead::Services, HttpRead::OwnNode(host.to_owned()), HttpRead::Key(UNLISTED_NAME.to_owned())];
+        reads.extend(STATUS_PATHS.map(HttpRead::Status));
+        reads.extend(self.services(SAMPLE_MAX).into_iter().filter(|name| !name.contains('/')).map(HttpRead::Instances));
         // The last one is the deepest, and so the cheapest to list.
-        reads.extend(self.prefixes.last().cloned().map(Read::Prefix));
-        reads.extend(self.keys.iter().cloned().map(Read::Key));
+        reads.extend(self.prefixes.last().cloned().map(HttpRead::Prefix));
+        reads.extend(self.keys.iter().cloned().map(HttpRead::Key));
         reads
     }
 
     fn lookups(&self, scope: &Scope<'_>, domain: &str, count: usize) -> Vec<Lookup> {
-        let mut subjects = vec![Subject::OwnNode(scope.name.to_owned()), Subject::Service(SERVERS.to_owned())];
+        let mut subjects = vec![Subject::OwnNode(scope.name.to_owned()), Subject::Service(SERVER_SERVICE.to_owned())];
         subjects.extend(scope.dns.has_recursors.then_some(Subject::Foreign));
         let mut questions: Vec<_> = subjects.into_iter().map(|subject| (subject, RecordType::A)).collect();
         let queries = sample(&self.queries, count).cloned().map(Subject::Query);
@@ -163,69 +165,71 @@ impl Names {
     }
 }
 
-fn checks(mut permissions: BTreeSet<Permission>) -> Vec<Read> {
+fn permission_checks(mut permissions: BTreeSet<Permission>) -> Vec<HttpRead> {
     permissions.extend(Permission::general());
     Vec::from_iter(permissions)
         .chunks(PERMISSIONS_PER_REQUEST_MAX)
-        .map(|some| Read::Permissions(some.to_vec()))
+        .map(|some| HttpRead::Permissions(some.to_vec()))
         .collect()
 }
 
-fn sent_by(caller: Caller, reads: Vec<Read>, listener: &Listener) -> impl Iterator<Item = Request<'_>> {
+fn caller_requests(caller: Caller, reads: Vec<HttpRead>, listener: &Listener) -> impl Iterator<Item = Request<'_>> {
     let caller = Rc::new(caller);
-    reads.into_iter().map(move |read| Request { listener, content: Content::Http(read, Rc::clone(&caller)) })
+    reads.into_iter().map(move |read| Request { listener, content: RequestKind::Http(read, Rc::clone(&caller)) })
 }
 
-pub(super) async fn of_host<'s>(scope: &'s Scope<'_>) -> anyhow::Result<Vec<Request<'s>>> {
-    let names = Names::read(scope).await?;
+pub(super) async fn for_host<'s>(scope: &'s Scope<'_>) -> anyhow::Result<Vec<Request<'s>>> {
+    let names = ObjectNames::read(scope).await?;
     let mut requests = Vec::new();
     let mut reads = names.reads(scope.name);
     let default = Box::pin(default_token(&scope.consul)).await?;
     let mut accessor = None;
     if scope.has_access_control {
-        reads.extend(checks(names.permissions()));
-        accessor = Some(default.as_ref().map_or(ANONYMOUS, |token| text(token, "AccessorID")).to_owned());
+        reads.extend(permission_checks(names.permissions()));
+        accessor = Some(default.as_ref().map_or(ANONYMOUS_TOKEN_ID, |token| text(token, "AccessorID")).to_owned());
     }
     let caller = |words: &str, secret| Caller { description: words.to_owned(), secret, accessor: accessor.clone() };
     for listener in &scope.http {
-        let mut all = [&[Read::Headers, Read::ForeignHost], &reads[..]].concat();
-        all.extend(listener.consul.is_encrypted.then_some(Read::WithoutCertificate));
-        requests.extend(sent_by(caller("without a token", None), all, listener));
+        let mut all = [&[HttpRead::Headers, HttpRead::ForeignHost], &reads[..]].concat();
+        all.extend(listener.consul.is_encrypted.then_some(HttpRead::WithoutCertificate));
+        requests.extend(caller_requests(caller("without a token", None), all, listener));
         if let Some(secret) = default.as_ref().map(|token| text(token, "SecretID").to_owned()) {
-            requests.extend(sent_by(caller("with the default token", Some(secret)), reads.clone(), listener));
+            requests.extend(caller_requests(caller("with the default token", Some(secret)), reads.clone(), listener));
         }
     }
     let mut count = if scope.is_coordinator { usize::MAX } else { SAMPLE_MAX };
     for listener in &scope.dns.listeners {
         for domain in &scope.dns.domains {
             let lookups = names.lookups(scope, domain, std::mem::replace(&mut count, SAMPLE_MAX));
-            requests.extend(lookups.into_iter().map(|lookup| Request { listener, content: Content::Dns(lookup) }));
+            requests.extend(lookups.into_iter().map(|lookup| Request { listener, content: RequestKind::Dns(lookup) }));
         }
     }
     if let Some(listener) = scope.http.first().filter(|_| scope.is_coordinator && scope.has_access_control) {
-        requests.extend(Box::pin(of_all_tokens(scope, &names, listener)).await?);
+        requests.extend(Box::pin(for_all_tokens(scope, &names, listener)).await?);
     }
     Ok(requests)
 }
 
-async fn of_all_tokens<'s>(
+async fn for_all_tokens<'s>(
     scope: &Scope<'_>,
-    names: &Names,
+    names: &ObjectNames,
     listener: &'s Listener,
 ) -> anyhow::Result<Vec<Request<'s>>> {
-    let lists = Lists::read(&scope.consul).await?;
+    let lists = AclLists::read(&scope.consul).await?;
     let mut of_policies = BTreeMap::new();
     for id in lists.policies.keys() {
-        let policy = visible(&scope.consul, Path::below("/v1/acl/policy/", id)).await?;
-        of_policies.insert(id.as_str(), Permission::of_rules(text(&policy, "Rules")));
+        let policy = get_or_null(&scope.consul, Path::below("/v1/acl/policy/", id)).await?;
+        of_policies.insert(id.as_str(), Permission::from_rules(text(&policy, "Rules")));
     }
     let reading: BTreeSet<&String> = sample(lists.tokens.keys(), READING_TOKENS_MAX).collect();
     let mut requests = Vec::new();
     for accessor in lists.tokens.keys().filter(|accessor| !accessor.is_empty()) {
-        let token = visible(&scope.consul, Path::below("/v1/acl/token/", accessor)).await?;
+        let token = get_or_null(&scope.consul, Path::below("/v1/acl/token/", accessor)).await?;
         let Some(secret) = token["SecretID"].as_str() else { continue };
-        let mentioned =
-            lists.mentioned(accessor, &of_policies).into_iter().chain(Permission::of_rules(text(&token, "Rules")));
+        let mentioned = lists
+            .relevant_permissions(accessor, &of_policies)
+            .into_iter()
+            .chain(Permission::from_rules(text(&token, "Rules")));
         let mut permissions: BTreeSet<_> = mentioned.take(PERMISSIONS_PER_TOKEN_MAX).collect();
         let mut reads = Vec::new();
         if reading.contains(accessor) {
@@ -234,7 +238,7 @@ async fn of_all_tokens<'s>(
         }
         let description = format!("with the token {accessor}");
         let caller = Caller { description, secret: Some(secret.to_owned()), accessor: Some(accessor.clone()) };
-        requests.extend(sent_by(caller, [checks(permissions), reads].concat(), listener));
+        requests.extend(caller_requests(caller, [permission_checks(permissions), reads].concat(), listener));
     }
     Ok(requests)
 }

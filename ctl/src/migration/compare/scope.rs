@@ -15,7 +15,7 @@ pub(crate) struct Endpoint {
     /// Lets requests pass Konsul's standby.
     pub(crate) secret: Option<String>,
     /// Returns whether the system owns an address, so that it may get tokens there.
-    pub(crate) owns: Rc<dyn Fn(SocketAddr) -> bool>,
+    pub(crate) owns_address: Rc<dyn Fn(SocketAddr) -> bool>,
 }
 
 /// A listener of Consul, and the side port of Konsul that stands for it.

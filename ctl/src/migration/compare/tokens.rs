@@ -14,9 +14,9 @@ use std::{
 
 const NAMED_RESOURCES: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
 /// A name that only a rule for a prefix matches.
-pub(super) const OTHER_NAME: &str = "any-other";
+pub(super) const UNLISTED_NAME: &str = "any-other";
 /// The beginnings of the names of the policies that the copy adds in Konsul.
-const ADDED_POLICIES: [&str; 2] = ["templated-", "legacy-"];
+const ADDED_POLICY_PREFIXES: [&str; 2] = ["templated-", "legacy-"];
 
 /// The client whose request is imitated.
 pub(super) struct Caller {
@@ -42,18 +42,18 @@ impl fmt::Display for Permission {
 }
 
 impl Permission {
-    pub(super) fn on(resource: &'static str, name: &str) -> [Self; 2] {
+    pub(super) fn read_and_write(resource: &'static str, name: &str) -> [Self; 2] {
         ["read", "write"].map(|access| Self { resource, segment: name.to_owned(), access })
     }
 
     /// Returns those that concern no particular object.
     pub(super) fn general() -> impl Iterator<Item = Self> {
-        let named = NAMED_RESOURCES.into_iter().flat_map(|resource| Self::on(resource, OTHER_NAME));
-        named.chain(Self::on("acl", "")).chain(Self::on("operator", ""))
+        let named = NAMED_RESOURCES.into_iter().flat_map(|resource| Self::read_and_write(resource, UNLISTED_NAME));
+        named.chain(Self::read_and_write("acl", "")).chain(Self::read_and_write("operator", ""))
     }
 
     /// Returns those on each name in a policy, and on a longer name, which distinguishes a rule for a prefix.
-    pub(super) fn of_rules(rules: &str) -> Vec<Self> {
+    pub(super) fn from_rules(rules: &str) -> Vec<Self> {
         let mut all = Vec::new();
         // The copy names a policy that cannot be parsed.
         for (kind, rules) in hcl::parse(rules).unwrap_or_default() {
@@ -62,8 +62,8 @@ impl Permission {
                 continue;
             };
             for (name, _) in rules.objects().into_iter().flatten().filter(|(name, _)| !name.is_empty()) {
-                all.extend(Self::on(resource, name));
-                all.extend(Self::on(resource, &format!("{name}{OTHER_NAME}")));
+                all.extend(Self::read_and_write(resource, name));
+                all.extend(Self::read_and_write(resource, &format!("{name}{UNLISTED_NAME}")));
             }
         }
         all
@@ -72,13 +72,13 @@ impl Permission {
 
 /// The lists of one system's access control, by id.
 #[derive(Default)]
-pub(super) struct Lists {
+pub(super) struct AclLists {
     pub(super) tokens: BTreeMap<String, Value>,
     roles: BTreeMap<String, Value>,
     pub(super) policies: BTreeMap<String, Value>,
 }
 
-impl Lists {
+impl AclLists {
     pub(super) async fn read(system: &Client) -> anyhow::Result<Self> {
         let list = async |path: &str, id: &str| {
             let all: Vec<Value> = system.get(path).await?;
@@ -89,7 +89,7 @@ impl Lists {
     }
 
     /// Returns a token with its roles and all their policies.
-    fn sources(&self, accessor: &str) -> Vec<&Value> {
+    fn permission_sources(&self, accessor: &str) -> Vec<&Value> {
         let mut sources: Vec<&Value> = self.tokens.get(accessor).into_iter().collect();
         for (field, objects) in [("Roles", &self.roles), ("Policies", &self.policies)] {
             let links = sources.clone().into_iter().flat_map(|holder| elements(holder, field));
@@ -99,20 +99,22 @@ impl Lists {
     }
 
     /// Returns the permissions on the names that the rules and identities of a token mention. `of_policies` has them by id.
-    pub(super) fn mentioned(
+    pub(super) fn relevant_permissions(
         &self,
         accessor: &str,
         of_policies: &BTreeMap<&str, Vec<Permission>>,
     ) -> BTreeSet<Permission> {
         let mut all = BTreeSet::new();
-        for source in self.sources(accessor) {
+        for source in self.permission_sources(accessor) {
             all.extend(of_policies.get(text(source, "ID")).into_iter().flatten().cloned());
             let services = elements(source, "ServiceIdentities").iter().map(|it| text(it, "ServiceName"));
             let nodes = elements(source, "NodeIdentities").iter().map(|it| text(it, "NodeName"));
             let templated =
                 elements(source, "TemplatedPolicies").iter().map(|it| text(&it["TemplateVariables"], "Name"));
             for name in services.chain(nodes).chain(templated).filter(|name| !name.is_empty()) {
-                all.extend(["service", "node"].into_iter().flat_map(|resource| Permission::on(resource, name)));
+                all.extend(
+                    ["service", "node"].into_iter().flat_map(|resource| Permission::read_and_write(resource, name)),
+                );
             }
         }
         all
@@ -122,13 +124,13 @@ impl Lists {
     pub(super) fn has_changed(&self, accessor: &str, copy: &Self, copied_index: u64) -> bool {
         let is_deleted = |copied: &&Value| {
             let name = text(copied, "Name");
-            let is_added = ADDED_POLICIES.iter().any(|prefix| name.starts_with(prefix));
+            let is_added = ADDED_POLICY_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
             !is_added && !self.roles.values().chain(self.policies.values()).any(|object| object["Name"] == name)
         };
-        let sources = self.sources(accessor);
+        let sources = self.permission_sources(accessor);
         sources.is_empty()
             || sources.iter().any(|source| source["ModifyIndex"].as_u64() > Some(copied_index))
-            || copy.sources(accessor).iter().skip(1).any(is_deleted)
+            || copy.permission_sources(accessor).iter().skip(1).any(is_deleted)
     }
 }
 
@@ -137,9 +139,9 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn lists(policy: &str, index: u64) -> Lists {
+    fn lists(policy: &str, index: u64) -> AclLists {
         let role = json!({ "Name": "role", "Policies": [{ "ID": "p" }], "NodeIdentities": [{ "NodeName": "n1" }] });
-        Lists {
+        AclLists {
             tokens: [("t".to_owned(), json!({ "Roles": [{ "ID": "r" }] })), ("other".to_owned(), json!({}))].into(),
             roles: [("r".to_owned(), role)].into(),
             policies: [("p".to_owned(), json!({ "ID": "p", "Name": policy, "ModifyIndex": index }))].into(),
@@ -147,22 +149,22 @@ mod tests {
     }
 
     #[test]
-    fn only_a_later_change_of_its_own_sources_excuses_a_token() {
+    fn a_token_counts_as_changed_only_if_it_or_its_links_changed_after_the_copy() {
         let copy = lists("app", 1);
-        let without_policy = Lists { policies: BTreeMap::new(), ..lists("app", 1) };
+        let without_policy = AclLists { policies: BTreeMap::new(), ..lists("app", 1) };
         assert!(lists("app", 11).has_changed("t", &copy, 10));
         assert!(without_policy.has_changed("t", &copy, 10));
-        assert!(Lists::default().has_changed("t", &copy, 10));
+        assert!(AclLists::default().has_changed("t", &copy, 10));
         assert!(!lists("app", 10).has_changed("t", &copy, 10));
         assert!(!lists("app", 11).has_changed("other", &copy, 10));
-        assert!(!lists("app", 10).has_changed("t", &Lists::default(), 10));
+        assert!(!lists("app", 10).has_changed("t", &AclLists::default(), 10));
         assert!(!without_policy.has_changed("t", &lists("templated-dns", 1), 10));
     }
 
     #[test]
     fn a_token_is_checked_on_the_names_of_its_rules_and_identities() {
-        let of_policies = [("p", Permission::of_rules(r#"key_prefix "a/" { policy = "read" } acl = "read""#))].into();
-        let all = lists("app", 1).mentioned("t", &of_policies);
+        let of_policies = [("p", Permission::from_rules(r#"key_prefix "a/" { policy = "read" } acl = "read""#))].into();
+        let all = lists("app", 1).relevant_permissions("t", &of_policies);
         let writes: Vec<_> =
             all.iter().filter(|it| it.access == "write").map(|it| (it.resource, it.segment.as_str())).collect();
         assert_eq!(writes, [("key", "a/"), ("key", "a/any-other"), ("node", "n1"), ("service", "n1")]);

@@ -4,7 +4,7 @@ use super::process;
 use crate::{
     exit::usage,
     file,
-    hcl::{self, Format, Members, Value},
+    hcl::{self, Fields, Format, Value},
 };
 use anyhow::anyhow;
 use std::{
@@ -13,7 +13,7 @@ use std::{
 };
 
 /// Flags whose setting does not simply have underscores in place of the dashes.
-const FLAGS: [(&str, &str); 13] = [
+const FLAG_SETTINGS: [(&str, &str); 13] = [
     ("advertise", "advertise_addr"),
     ("advertise-wan", "advertise_addr_wan"),
     ("bind", "bind_addr"),
@@ -39,11 +39,11 @@ pub(crate) const START_FILES: [&str; 2] = ["!konsul-migrate.hcl", "~konsul-migra
 pub(crate) struct Document {
     pub(crate) origin: String,
     /// An error becomes a verdict, so that one file does not hide the others.
-    pub(crate) settings: anyhow::Result<Members>,
+    pub(crate) settings: anyhow::Result<Fields>,
 }
 
 /// Reads the files and directories that the user names.
-pub(crate) fn at(paths: &[PathBuf]) -> anyhow::Result<Vec<Document>> {
+pub(crate) fn read_paths(paths: &[PathBuf]) -> anyhow::Result<Vec<Document>> {
     if let Some(missing) = paths.iter().find(|path| matches!(path.try_exists(), Ok(false))) {
         return Err(usage(format!("{} does not exist", missing.display())));
     }
@@ -51,11 +51,11 @@ pub(crate) fn at(paths: &[PathBuf]) -> anyhow::Result<Vec<Document>> {
 }
 
 /// Reads the configuration of each agent of Consul that runs on this host.
-pub(crate) fn of_agents() -> anyhow::Result<Vec<Document>> {
+pub(crate) fn read_agents() -> anyhow::Result<Vec<Document>> {
     let mut documents = Vec::new();
     for agent in process::agents()? {
         // As the process sees them, which may run in a container.
-        documents.extend(of_agent(&agent.arguments, &agent.dir.join("root"), &agent.dir.join("cwd")));
+        documents.extend(read_agent(&agent.arguments, &agent.dir.join("root"), &agent.dir.join("cwd")));
     }
     if documents.is_empty() {
         let settings = Err(anyhow!("no agent of Consul runs here; name its files with --config"));
@@ -68,7 +68,7 @@ pub(crate) fn of_agents() -> anyhow::Result<Vec<Document>> {
 pub(crate) fn values<'d>(documents: &'d [Document], name: &str) -> Vec<(&'d Value, &'d str)> {
     let mut found = Vec::new();
     for Document { origin, settings } in documents {
-        let values = settings.iter().flat_map(|members| below(members, name));
+        let values = settings.iter().flat_map(|fields| nested_values(fields, name));
         found.extend(values.map(|value| (value, origin.as_str())));
     }
     found
@@ -85,17 +85,17 @@ pub(crate) fn is_on(documents: &[Document], name: &str) -> bool {
 }
 
 /// Returns a setting for HTTPS, with its origin.
-pub(crate) fn of_tls<'d>(documents: &'d [Document], name: &str) -> Option<(&'d str, &'d str)> {
+pub(crate) fn tls_setting<'d>(documents: &'d [Document], name: &str) -> Option<(&'d str, &'d str)> {
     TLS_PREFIXES.iter().find_map(|prefix| text(documents, &format!("{prefix}{name}")))
 }
 
-fn below<'m>(members: &'m Members, name: &str) -> Vec<&'m Value> {
+fn nested_values<'m>(fields: &'m Fields, name: &str) -> Vec<&'m Value> {
     let mut found = Vec::new();
-    for (member, value) in members {
-        match name.strip_prefix(&member.to_lowercase()) {
+    for (field, value) in fields {
+        match name.strip_prefix(&field.to_lowercase()) {
             Some("") => found.push(value),
             Some(rest) if rest.starts_with('.') => {
-                found.extend(value.objects().into_iter().flat_map(|inner| below(inner, &rest[1..])));
+                found.extend(value.objects().into_iter().flat_map(|inner| nested_values(inner, &rest[1..])));
             }
             Some(_) | None => {}
         }
@@ -116,7 +116,7 @@ fn flags(arguments: &[String]) -> Vec<(&str, &str)> {
 }
 
 /// Reads the configuration of an agent with these arguments, this root directory and this working directory. The flags override the files.
-pub(crate) fn of_agent(arguments: &[String], root: &Path, cwd: &Path) -> Vec<Document> {
+pub(crate) fn read_agent(arguments: &[String], root: &Path, cwd: &Path) -> Vec<Document> {
     let flags = flags(arguments);
     let reads_all = flags.iter().any(|(flag, _)| *flag == "config-format");
     let resolved = |path: &Path| path.strip_prefix("/").map_or_else(|_| cwd.join(path), |rest| root.join(rest));
@@ -130,7 +130,7 @@ pub(crate) fn of_agent(arguments: &[String], root: &Path, cwd: &Path) -> Vec<Doc
                 documents.extend(read(&path, Path::new(value), reads_all));
             }
             "hcl" => documents.push(Document { origin: COMMAND_LINE.to_owned(), settings: hcl::parse(value) }),
-            _ => settings.push((setting(flag), Value::Text(value.to_owned()))),
+            _ => settings.push((setting_name(flag), Value::Text(value.to_owned()))),
         }
     }
     documents.push(Document { origin: COMMAND_LINE.to_owned(), settings: Ok(settings) });
@@ -144,7 +144,7 @@ pub(crate) fn of_agent(arguments: &[String], root: &Path, cwd: &Path) -> Vec<Doc
 /// Reads the tokens that were set through the API, as settings. They override those of the files.
 fn stored_tokens(path: &Path, shown: &Path) -> Option<Document> {
     let Document { origin, settings } = path.exists().then(|| read(path, shown, false).pop())??;
-    let as_settings = |tokens: Members| {
+    let as_settings = |tokens: Fields| {
         let set = tokens.into_iter().filter(|(_, secret)| !secret.is(""));
         set.map(|(name, secret)| (format!("acl.tokens.{name}"), secret)).collect()
     };
@@ -152,7 +152,7 @@ fn stored_tokens(path: &Path, shown: &Path) -> Option<Document> {
 }
 
 /// Returns the directories that an agent with these arguments reads.
-pub(crate) fn dirs(arguments: &[String]) -> Vec<&Path> {
+pub(crate) fn config_dirs(arguments: &[String]) -> Vec<&Path> {
     flags(arguments).into_iter().filter(|(flag, _)| *flag == "config-dir").map(|(_, dir)| Path::new(dir)).collect()
 }
 
@@ -165,10 +165,10 @@ pub(crate) fn format(arguments: &[String]) -> Format {
 pub(crate) fn without_watches(
     arguments: &[String],
     cwd: &Path,
-    mut save: impl FnMut(&Members) -> anyhow::Result<String>,
+    mut save: impl FnMut(&Fields) -> anyhow::Result<String>,
 ) -> anyhow::Result<Vec<String>> {
-    let rest = |settings: &anyhow::Result<Members>| -> Option<Members> {
-        let settings = settings.as_ref().ok().filter(|it| hcl::member(it, "watches").is_some())?;
+    let rest = |settings: &anyhow::Result<Fields>| -> Option<Fields> {
+        let settings = settings.as_ref().ok().filter(|it| hcl::field(it, "watches").is_some())?;
         Some(settings.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("watches")).cloned().collect())
     };
     let flags = flags(arguments);
@@ -184,7 +184,7 @@ pub(crate) fn without_watches(
         } else if flag == "hcl"
             && let Some(rest) = rest(&hcl::parse(value))
         {
-            words.push(format!("-hcl={}", hcl::written(&rest, Format::Hcl)));
+            words.push(format!("-hcl={}", hcl::serialize(&rest, Format::Hcl)));
         } else {
             words.push(format!("-{flag}={value}"));
         }
@@ -193,8 +193,8 @@ pub(crate) fn without_watches(
 }
 
 /// Returns the name that a flag has in a file.
-fn setting(flag: &str) -> String {
-    let name = FLAGS.iter().find(|(known, _)| *known == flag).map_or(flag, |(_, name)| *name);
+fn setting_name(flag: &str) -> String {
+    let name = FLAG_SETTINGS.iter().find(|(known, _)| *known == flag).map_or(flag, |(_, name)| *name);
     name.strip_suffix("-port").map_or_else(|| name.to_owned(), |port| format!("ports.{port}")).replace('-', "_")
 }
 
@@ -207,7 +207,7 @@ fn read(path: &Path, shown: &Path, reads_all: bool) -> Vec<Document> {
     let document = |path: &Path, shown: &Path| Document {
         origin: shown.display().to_string(),
         settings: file::read_regular(path)
-            .and_then(|bytes| file::decoded(&bytes))
+            .and_then(|bytes| file::decode_text(&bytes))
             .map_err(unreadable)
             .and_then(|text| hcl::parse(&text)),
     };
@@ -241,7 +241,7 @@ mod tests {
         for (persists, expected) in [(true, ["api", "file"]), (false, ["file", "file"])] {
             let tokens = r#"tokens { dns = "file" default = "file" }"#;
             let acl = format!("-hcl=acl {{ enable_token_persistence = {persists} {tokens} }}");
-            let documents = of_agent(&["-data-dir=/".to_owned(), acl], dir.path(), dir.path());
+            let documents = read_agent(&["-data-dir=/".to_owned(), acl], dir.path(), dir.path());
             assert_eq!(["acl.tokens.dns", "acl.tokens.default"].map(|it| text(&documents, it).unwrap().0), expected);
         }
     }
@@ -250,7 +250,7 @@ mod tests {
     fn flags_are_read_in_each_spelling_and_named_as_in_files() {
         let words = ["-server", "--node", "n1", "-serf-wan-port", "-1", "-data-dir=/a=b", "-ui"].map(str::to_owned);
         let flags = flags(&words);
-        let named: Vec<String> = flags.iter().map(|(flag, value)| format!("{} {value}", setting(flag))).collect();
+        let named: Vec<String> = flags.iter().map(|(flag, value)| format!("{} {value}", setting_name(flag))).collect();
         assert_eq!(named, ["server true", "node_name n1", "ports.serf_wan -1", "data_dir /a=b", "ui true"]);
     }
 
@@ -260,7 +260,7 @@ mod tests {
         fs::write(dir.path().join("a.hcl"), "a = 1").unwrap();
         fs::write(dir.path().join("b.json"), r#"{"b": 2, "watches": [{}]}"#).unwrap();
         let words = ["-server", "-config-dir", ".", "-hcl", "c = 3 watches {}"].map(str::to_owned);
-        let found = without_watches(&words, dir.path(), |rest| Ok(hcl::written(rest, Format::Json))).unwrap();
+        let found = without_watches(&words, dir.path(), |rest| Ok(hcl::serialize(rest, Format::Json))).unwrap();
         assert_eq!(found, ["-server=true", "-config-file=./a.hcl", r#"-config-file={"b": 2}"#, r#"-hcl="c" = 3"#]);
     }
 }

@@ -9,28 +9,28 @@ use super::{
 };
 use crate::{
     duration,
-    hcl::{Members, Value, member, scalar},
+    hcl::{Fields, Value, field, scalar},
     migration::loss::LossKind,
 };
 use serde_json::{Value as Json, json};
 use std::path::Path;
 
 /// The fields that Konsul accepts, without underscores, as it compares them.
-const OF_SERVICE: &str = "id name tags address port meta taggedaddresses weights enabletagoverride token";
-const OF_CHECK: &str = "id checkid name notes status serviceid token http method header body disableredirects tcp \
+const SERVICE_FIELDS: &str = "id name tags address port meta taggedaddresses weights enabletagoverride token";
+const CHECK_FIELDS: &str = "id checkid name notes status serviceid token http method header body disableredirects tcp \
                         tcpusetls udp grpc grpcusetls h2ping h2pingusetls tlsskipverify tlsservername args scriptargs \
                         aliasnode aliasservice osservice shell interval timeout ttl successbeforepassing \
                         failuresbeforewarning failuresbeforecritical deregistercriticalserviceafter outputmaxsize";
-const COPY: &str = "as a definition in /etc/konsul/services.d";
+const COPY_DETAIL: &str = "as a definition in /etc/konsul/services.d";
 /// The handler of a watch that sends requests.
 const CURL: &str = "/usr/bin/curl";
 
-pub(crate) fn name(members: &Members) -> &str {
-    scalar(members, "id").filter(|id| !id.is_empty()).or_else(|| scalar(members, "name")).unwrap_or("without a name")
+pub(crate) fn name(fields: &Fields) -> &str {
+    scalar(fields, "id").filter(|id| !id.is_empty()).or_else(|| scalar(fields, "name")).unwrap_or("without a name")
 }
 
-fn is_one_of(names: &str, member: &str) -> bool {
-    names.split(' ').any(|known| known == member.replace('_', "").to_lowercase())
+fn is_one_of(names: &str, field_name: &str) -> bool {
+    names.split(' ').any(|known| known == field_name.replace('_', "").to_lowercase())
 }
 
 fn is_empty(value: &Value) -> bool {
@@ -38,29 +38,29 @@ fn is_empty(value: &Value) -> bool {
         Value::Text(text) => text.is_empty(),
         Value::Word(word) => word == "null",
         Value::List(values) => values.is_empty(),
-        Value::Object(members) => members.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
     }
 }
 
-fn is_of_mesh(service: &Members) -> bool {
+fn is_mesh_service(service: &Fields) -> bool {
     !matches!(scalar(service, "kind"), None | Some("" | "typical"))
 }
 
-fn is_of_servers(service: &Members) -> bool {
+fn is_server_service(service: &Fields) -> bool {
     name(service).eq_ignore_ascii_case("consul")
 }
 
-pub(super) fn is_in_container(check: &Members) -> bool {
-    check.iter().any(|(member, value)| is_one_of("dockercontainerid", member) && !is_empty(value))
+pub(super) fn is_in_container(check: &Fields) -> bool {
+    check.iter().any(|(field_name, value)| is_one_of("dockercontainerid", field_name) && !is_empty(value))
 }
 
-pub(crate) fn blocks<'d>(documents: &'d [Document], names: [&str; 2]) -> Vec<&'d Members> {
+pub(crate) fn blocks<'d>(documents: &'d [Document], names: [&str; 2]) -> Vec<&'d Fields> {
     names.into_iter().flat_map(|name| values(documents, name)).flat_map(|(value, _)| value.objects()).collect()
 }
 
 /// Omits the definitions that a later one with the same id replaces.
-fn in_force<'d>(documents: &'d [Document], names: [&str; 2]) -> Vec<&'d Members> {
-    let mut kept: Vec<&Members> = Vec::new();
+fn effective_blocks<'d>(documents: &'d [Document], names: [&str; 2]) -> Vec<&'d Fields> {
+    let mut kept: Vec<&Fields> = Vec::new();
     for block in documents.chunks(1).flat_map(|document| blocks(document, names)) {
         kept.retain(|earlier| name(earlier) != name(block));
         kept.push(block);
@@ -83,94 +83,94 @@ pub(crate) fn tokens(documents: &[Document]) -> Vec<(&str, &str)> {
 }
 
 /// Returns the services and checks that come along, as the content of a file for Konsul. It needs no tokens.
-pub(crate) fn file(documents: &[Document]) -> Json {
-    let converted = |members: &Members, known: &str| -> Json {
-        let kept = members.iter().filter(|(name, value)| is_one_of(known, name) && !is_empty(value));
+pub(crate) fn services_file(documents: &[Document]) -> Json {
+    let converted = |fields: &Fields, known: &str| -> Json {
+        let kept = fields.iter().filter(|(name, value)| is_one_of(known, name) && !is_empty(value));
         let kept = kept.filter(|(name, _)| !is_one_of("token", name));
         Value::Object(kept.map(|(name, value)| (name.to_lowercase(), value.clone())).collect()).json()
     };
-    let checks = |checks: Vec<&Members>| -> Json {
+    let checks = |checks: Vec<&Fields>| -> Json {
         let checks = checks.into_iter().filter(|check| !check.is_empty() && !is_in_container(check));
-        checks.map(|check| converted(check, OF_CHECK)).collect()
+        checks.map(|check| converted(check, CHECK_FIELDS)).collect()
     };
-    let service = |members: &Members| {
-        let own = |name| members.iter().filter(move |(member, _)| is_one_of(name, member));
-        let mut service = converted(members, OF_SERVICE);
+    let service = |fields: &Fields| {
+        let own = |name| fields.iter().filter(move |(field_name, _)| is_one_of(name, field_name));
+        let mut service = converted(fields, SERVICE_FIELDS);
         // In the order in which Consul numbers them.
         service["checks"] = checks(own("checks").chain(own("check")).flat_map(|(_, value)| value.objects()).collect());
         service
     };
-    let services = in_force(documents, ["services", "service"]).into_iter();
-    let services = services.filter(|members| !is_of_mesh(members) && !is_of_servers(members));
-    json!({ "services": services.map(service).collect::<Json>(), "checks": checks(in_force(documents, ["checks", "check"])) })
+    let services = effective_blocks(documents, ["services", "service"]).into_iter();
+    let services = services.filter(|fields| !is_mesh_service(fields) && !is_server_service(fields));
+    json!({ "services": services.map(service).collect::<Json>(), "checks": checks(effective_blocks(documents, ["checks", "check"])) })
 }
 
-/// Describes the losses of [`file()`].
-pub(crate) fn omitted(documents: &[Document]) -> impl Iterator<Item = String> {
-    let services = in_force(documents, ["services", "service"]).into_iter().flat_map(service);
-    let checks = in_force(documents, ["checks", "check"]).into_iter().flat_map(check);
+/// Describes the losses of [`services_file()`].
+pub(crate) fn omitted_parts(documents: &[Document]) -> impl Iterator<Item = String> {
+    let services = effective_blocks(documents, ["services", "service"]).into_iter().flat_map(service_findings);
+    let checks = effective_blocks(documents, ["checks", "check"]).into_iter().flat_map(check_findings);
     services.chain(checks).filter(|finding| finding.loss().is_some()).map(|finding| finding.line())
 }
 
 /// Returns the fields of a service that do not come along.
-pub(crate) fn unknown_fields(service: &Members) -> Vec<String> {
-    let is_known = |name: &str| is_one_of("check checks kind", name) || is_one_of(OF_SERVICE, name);
+pub(crate) fn unknown_fields(service: &Fields) -> Vec<String> {
+    let is_known = |name: &str| is_one_of("check checks kind", name) || is_one_of(SERVICE_FIELDS, name);
     service.iter().filter(|(name, value)| !is_known(name) && !is_empty(value)).map(|(name, _)| name.clone()).collect()
 }
 
-pub(super) fn service(members: &Members) -> Vec<Finding> {
-    let what = format!("service {}", name(members));
-    if is_of_mesh(members) {
+pub(super) fn service_findings(fields: &Fields) -> Vec<Finding> {
+    let what = format!("service {}", name(fields));
+    if is_mesh_service(fields) {
         return vec![
-            StaysBehind(LossKind::Mesh).on(what, "it is a part of the service mesh, which Konsul does not have"),
+            StaysBehind(LossKind::Mesh).finding(what, "it is a part of the service mesh, which Konsul does not have"),
         ];
     }
-    if is_of_servers(members) {
-        let adds = members.iter().any(|(member, value)| !is_one_of("id name token", member) && !is_empty(value));
+    if is_server_service(fields) {
+        let adds = fields.iter().any(|(field_name, value)| !is_one_of("id name token", field_name) && !is_empty(value));
         let why = "Konsul registers its servers with this id";
         return vec![if adds {
-            StaysBehind(LossKind::Catalog).on(what, format!("{why}; another id keeps its port, tags and checks"))
+            StaysBehind(LossKind::Catalog).finding(what, format!("{why}; another id keeps its port, tags and checks"))
         } else {
-            NotNeeded.on(what, why)
+            NotNeeded.finding(what, why)
         }];
     }
-    let mut items = vec![ComesAlong.on(&what, COPY)];
-    for (member, value) in members {
-        if is_one_of("check checks", member) {
+    let mut items = vec![ComesAlong.finding(&what, COPY_DETAIL)];
+    for (field_name, value) in fields {
+        if is_one_of("check checks", field_name) {
             let checks = value.objects().into_iter().filter(|check| !check.is_empty());
-            items.extend(checks.flat_map(|one| judged(format!("a check of the {what}"), one)));
-        } else if !is_one_of("kind", member) && !is_one_of(OF_SERVICE, member) && !is_empty(value) {
-            let kind = if is_one_of("connect proxy", member) { LossKind::Mesh } else { LossKind::Catalog };
-            items.push(unknown(kind, member, &what));
+            items.extend(checks.flat_map(|one| named_check_findings(format!("a check of the {what}"), one)));
+        } else if !is_one_of("kind", field_name) && !is_one_of(SERVICE_FIELDS, field_name) && !is_empty(value) {
+            let kind = if is_one_of("connect proxy", field_name) { LossKind::Mesh } else { LossKind::Catalog };
+            items.push(unknown_field(kind, field_name, &what));
         }
     }
     items
 }
 
-pub(super) fn check(members: &Members) -> Vec<Finding> {
-    judged(format!("check {}", name(members)), members)
+pub(super) fn check_findings(fields: &Fields) -> Vec<Finding> {
+    named_check_findings(format!("check {}", name(fields)), fields)
 }
 
-fn judged(what: String, check: &Members) -> Vec<Finding> {
+fn named_check_findings(what: String, check: &Fields) -> Vec<Finding> {
     if is_in_container(check) {
-        return vec![StaysBehind(LossKind::Checks).on(what, "Konsul runs no checks in containers; use a script")];
+        return vec![StaysBehind(LossKind::Checks).finding(what, "Konsul runs no checks in containers; use a script")];
     }
-    let others = check.iter().filter(|(member, value)| !is_one_of(OF_CHECK, member) && !is_empty(value));
-    let others = others.map(|(member, _)| unknown(LossKind::Checks, member, &what));
-    std::iter::once(ComesAlong.on(&what, COPY)).chain(others).collect()
+    let others = check.iter().filter(|(field_name, value)| !is_one_of(CHECK_FIELDS, field_name) && !is_empty(value));
+    let others = others.map(|(field_name, _)| unknown_field(LossKind::Checks, field_name, &what));
+    std::iter::once(ComesAlong.finding(&what, COPY_DETAIL)).chain(others).collect()
 }
 
-fn unknown(kind: LossKind, member: &str, of: &str) -> Finding {
-    StaysBehind(kind).on(format!("{member} of {of}"), "Konsul does not support it")
+fn unknown_field(kind: LossKind, field_name: &str, of: &str) -> Finding {
+    StaysBehind(kind).finding(format!("{field_name} of {of}"), "Konsul does not support it")
 }
 
-pub(super) fn watch(members: &Members) -> Vec<Finding> {
-    let kind = scalar(members, "type").unwrap_or_default();
-    let subject = ["key", "prefix", "service", "name"].into_iter().find_map(|member| scalar(members, member));
+pub(super) fn watch_findings(fields: &Fields) -> Vec<Finding> {
+    let kind = scalar(fields, "type").unwrap_or_default();
+    let subject = ["key", "prefix", "service", "name"].into_iter().find_map(|field_name| scalar(fields, field_name));
     let what = format!("watch of {kind} {}", subject.unwrap_or_default()).trim_end().to_owned();
-    vec![match Watch::of(members) {
-        Ok(_) => ComesAlong.on(what, "as a unit of konsul-watch@"),
-        Err(why) => StaysBehind(LossKind::Watches).on(what, format!("{why}; its handler no longer runs")),
+    vec![match Watch::convert(fields) {
+        Ok(_) => ComesAlong.finding(what, "as a unit of konsul-watch@"),
+        Err(why) => StaysBehind(LossKind::Watches).finding(what, format!("{why}; its handler no longer runs")),
     }]
 }
 
@@ -179,14 +179,14 @@ pub(crate) struct Watch {
     /// The arguments of `konsulctl watch`.
     pub(crate) arguments: Vec<String>,
     /// The options of curl, which may have secrets. The path of a file with them is the last argument.
-    pub(crate) request: Option<String>,
+    pub(crate) curl_config: Option<String>,
 }
 
 impl Watch {
     /// Converts a watch, or returns the reason why it stays behind.
-    pub(crate) fn of(watch: &Members) -> Result<Self, String> {
-        let request = (scalar(watch, "handler_type") == Some("http")).then(|| request(watch)).transpose()?;
-        let handler = match (member(watch, "args").map(Value::texts), scalar(watch, "handler")) {
+    pub(crate) fn convert(watch: &Fields) -> Result<Self, String> {
+        let request = (scalar(watch, "handler_type") == Some("http")).then(|| curl_config(watch)).transpose()?;
+        let handler = match (field(watch, "args").map(Value::texts), scalar(watch, "handler")) {
             _ if request.is_some() => {
                 vec![CURL, "--fail", "--silent", "--show-error", "--data-binary", "@-", "--config"]
             }
@@ -194,14 +194,17 @@ impl Watch {
             (_, Some(line)) => vec!["/bin/sh", "-c", line],
             (_, None) => return Err("it has no handler".to_owned()),
         };
-        Ok(Self { arguments: subject(watch)?.into_iter().chain(handler).map(str::to_owned).collect(), request })
+        Ok(Self {
+            arguments: watch_arguments(watch)?.into_iter().chain(handler).map(str::to_owned).collect(),
+            curl_config: request,
+        })
     }
 }
 
 /// Returns the arguments of `konsulctl watch` before the command.
-fn subject(watch: &Members) -> Result<Vec<&str>, String> {
+fn watch_arguments(watch: &Fields) -> Result<Vec<&str>, String> {
     let text = |name: &str| scalar(watch, name).unwrap_or_default();
-    let tags = member(watch, "tag").map(Value::texts).unwrap_or_default();
+    let tags = field(watch, "tag").map(Value::texts).unwrap_or_default();
     let (mut arguments, known) = match text("type") {
         "key" => (vec!["key", text("key")], "key"),
         "keyprefix" => (vec!["prefix", text("prefix")], "prefix"),
@@ -222,11 +225,11 @@ fn subject(watch: &Members) -> Result<Vec<&str>, String> {
     Ok(arguments)
 }
 
-fn request(watch: &Members) -> Result<String, String> {
+fn curl_config(watch: &Fields) -> Result<String, String> {
     if !Path::new(CURL).exists() {
         return Err(format!("its requests need {CURL}, which is not installed"));
     }
-    let config = member(watch, "http_handler_config").map(Value::json).unwrap_or_default();
+    let config = field(watch, "http_handler_config").map(Value::json).unwrap_or_default();
     let timeout = config["timeout"].as_str().and_then(duration::parse_go).map_or(10, |it| it.as_secs().max(1));
     let line = |name: &str, value: &str| format!("{name} = {}\n", Json::from(value));
     let mut lines = line("url", config["path"].as_str().ok_or("it has no URL")?);
@@ -254,11 +257,11 @@ mod tests {
         let checks = json!([{ "ttl": "1s" }, { "tcp": "h:1" }]);
         let expected = json!({ "services": [{ "name": "a", "port": 1, "meta": { "Rack": "1" }, "checks": checks }],
             "checks": [{ "id": "c", "args": ["x"] }] });
-        assert_eq!(file(&[Document { origin: String::new(), settings: hcl::parse(text) }]), expected);
+        assert_eq!(services_file(&[Document { origin: String::new(), settings: hcl::parse(text) }]), expected);
     }
 
     #[test]
-    fn a_watch_becomes_a_command_unless_it_would_see_something_else() {
+    fn a_watch_is_converted_unless_its_results_would_differ() {
         for (text, expected) in [
             (r#"type = "key" key = "a" args = ["b", "c"]"#, "key a --partial -- b c"),
             (
@@ -268,7 +271,7 @@ mod tests {
             (r#"type = "checks" service = "w" args = ["b"]"#, "`konsulctl watch` lacks its parameter service"),
             (r#"type = "event" args = ["b"]"#, "`konsulctl watch` lacks this type"),
         ] {
-            let found = Watch::of(&hcl::parse(text).unwrap());
+            let found = Watch::convert(&hcl::parse(text).unwrap());
             assert_eq!(found.map_or_else(|why| why, |watch| watch.arguments.join(" ")), expected);
         }
     }

@@ -10,7 +10,7 @@ pub(crate) enum Verdict {
     ComesAlong,
     NotNeeded,
     /// It serves a feature that Konsul lacks, and is only missed if the cluster has a loss of this kind.
-    Serves(LossKind),
+    OnlyForFeature(LossKind),
     /// Only the operator can judge it, because Consul does not show whether a client depends on it.
     Differs,
     /// It needs Consul's files or unit until `migrate finish`.
@@ -21,7 +21,7 @@ pub(crate) enum Verdict {
     Unreadable,
     StaysBehind(LossKind),
     /// `prepare` refuses the host.
-    Stops,
+    Fatal,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,18 +33,18 @@ pub(crate) struct Finding {
 }
 
 impl Verdict {
-    pub(crate) fn on(self, what: impl Into<String>, detail: impl Into<String>) -> Finding {
+    pub(crate) fn finding(self, what: impl Into<String>, detail: impl Into<String>) -> Finding {
         Finding { what: what.into(), detail: detail.into(), verdict: self }
     }
 }
 
 impl Finding {
     /// Converts the verdict of an import, whose losses have this kind.
-    pub(crate) fn of_import(kind: LossKind, item: Forecast) -> Self {
+    pub(crate) fn from_import(kind: LossKind, item: Forecast) -> Self {
         match item.verdict {
-            transfer::Verdict::ComesAlong(how) => Verdict::ComesAlong.on(item.what, how),
-            transfer::Verdict::NotNeeded(why) => Verdict::NotNeeded.on(item.what, why),
-            transfer::Verdict::StaysBehind(why) => Verdict::StaysBehind(kind).on(item.what, why),
+            transfer::Verdict::ComesAlong(how) => Verdict::ComesAlong.finding(item.what, how),
+            transfer::Verdict::NotNeeded(why) => Verdict::NotNeeded.finding(item.what, why),
+            transfer::Verdict::StaysBehind(why) => Verdict::StaysBehind(kind).finding(item.what, why),
         }
     }
 

@@ -1,8 +1,8 @@
 //! Reads Consul: its process on this host, its configuration, and the objects of its cluster. Changes nothing.
 
+pub(super) mod behavior;
 pub(crate) mod configuration;
 pub(super) mod definitions;
-pub(super) mod effects;
 pub(crate) mod finding;
 pub(crate) mod objects;
 pub(crate) mod process;

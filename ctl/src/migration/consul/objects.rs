@@ -2,7 +2,7 @@
 
 use super::finding::{
     Finding,
-    Verdict::{ComesAlong, Differs, NotNeeded, Serves, StaysBehind},
+    Verdict::{ComesAlong, Differs, NotNeeded, OnlyForFeature, StaysBehind},
 };
 use crate::{
     client::{ApiRequest, Client},
@@ -24,12 +24,12 @@ use std::collections::BTreeSet;
 /// The longest key that Konsul stores.
 const KEY_BYTES_MAX: usize = 1024;
 /// The kinds of configuration entries, which have no common list.
-const ENTRY_KINDS: &str = "api-gateway control-plane-request-limit exported-services file-system-certificate http-route \
+const CONFIG_ENTRY_KINDS: &str = "api-gateway control-plane-request-limit exported-services file-system-certificate http-route \
                            ingress-gateway inline-certificate jwt-provider mesh proxy-defaults sameness-group \
                            service-defaults service-resolver service-router service-splitter tcp-route \
                            terminating-gateway";
 /// The ways in which Consul says that it lacks a feature, besides status 404.
-const ABSENT: [&str; 2] = ["must be enabled", "invalid config entry kind"];
+const UNSUPPORTED_MESSAGES: [&str; 2] = ["must be enabled", "invalid config entry kind"];
 
 pub(crate) async fn forecast(source: &Client, address: &Server) -> anyhow::Result<Vec<Finding>> {
     // Reports a server that does not respond, or an unknown token, in the usual words.
@@ -43,52 +43,52 @@ pub(crate) async fn forecast(source: &Client, address: &Server) -> anyhow::Resul
              management token of Consul",
         ));
     }
-    let mut items = of_import(LossKind::Keys, keys(source).await?);
+    let mut items = import_findings(LossKind::Keys, forecast_keys(source).await?);
     for session in source.list::<Value>("/v1/session/list").await? {
-        let what = format!("session {} on {}", named(&session), text(&session, "Node"));
-        items.push(ComesAlong.on(what, "with its id and its locks"));
+        let what = format!("session {} on {}", session_name(&session), text(&session, "Node"));
+        items.push(ComesAlong.finding(what, "with its id and its locks"));
     }
-    items.extend(of_import(LossKind::Catalog, discovery::forecast(source).await?));
-    items.extend(of_import(LossKind::Acl, acl::forecast(source).await?));
-    items.extend(unsupported(source).await?);
+    items.extend(import_findings(LossKind::Catalog, discovery::forecast(source).await?));
+    items.extend(import_findings(LossKind::Acl, acl::forecast(source).await?));
+    items.extend(unsupported_objects(source).await?);
     items.extend(differences(source).await?);
     Ok(items)
 }
 
-fn of_import(kind: LossKind, items: Vec<Forecast>) -> Vec<Finding> {
-    items.into_iter().map(|item| Finding::of_import(kind, item)).collect()
+fn import_findings(kind: LossKind, items: Vec<Forecast>) -> Vec<Finding> {
+    items.into_iter().map(|item| Finding::from_import(kind, item)).collect()
 }
 
 /// Names where this cluster will behave differently without any setting.
 async fn differences(source: &Client) -> anyhow::Result<Vec<Finding>> {
     let snapshot = "its archive holds only keys; `konsulctl snapshot save` makes a complete backup";
-    let mut found = vec![Differs.on("`consul snapshot save`", snapshot)];
+    let mut found = vec![Differs.finding("`consul snapshot save`", snapshot)];
     let members: Vec<Value> = source.get("/v1/agent/members").await?;
     if members.len() > 1 {
-        found.push(Differs.on("a failed host", "it stays in the catalog until `konsulctl cluster remove`"));
+        found.push(Differs.finding("a failed host", "it stays in the catalog until `konsulctl cluster remove`"));
     }
     if source.send(&ApiRequest::get("/v1/acl/token/self")).await?.status != StatusCode::UNAUTHORIZED {
         let files =
             "they need no token, so root on a host can register any service; the role konsul-agents limits that";
-        found.push(Differs.on("services in files", files));
-        found.push(Differs.on("metrics", "Konsul's are at /metrics, which needs no token"));
+        found.push(Differs.finding("services in files", files));
+        found.push(Differs.finding("metrics", "Konsul's are at /metrics, which needs no token"));
     } else if members.iter().any(|member| member["Tags"]["role"] == "node") {
         let effect = "without access control, only servers accept `consul snapshot`, `leave`, `force-leave` and changes \
                       by `consul operator`; a backup job has to address a server";
-        found.push(Differs.on("administration on clients of Consul", effect));
+        found.push(Differs.finding("administration on clients of Consul", effect));
     }
     Ok(found)
 }
 
 /// Returns the name of a session. Its id would let a reader of the plan end it.
-fn named(session: &Value) -> String {
+fn session_name(session: &Value) -> String {
     match text(session, "Name") {
         "" => text(session, "ID").chars().take(8).collect(),
         name => format!("{name:?}"),
     }
 }
 
-async fn keys(source: &Client) -> anyhow::Result<Vec<Forecast>> {
+async fn forecast_keys(source: &Client) -> anyhow::Result<Vec<Forecast>> {
     let keys: Vec<String> = source.list("/v1/kv/?keys").await?;
     let refused: Vec<Forecast> = keys.iter().filter_map(|key| refused_key(key)).collect();
     let all = Item::comes_along(counted(to_u64(keys.len() - refused.len()), "key"), "with higher indexes");
@@ -108,42 +108,44 @@ pub(crate) fn refused_key(key: &str) -> Option<Forecast> {
 }
 
 /// Names the objects of features that Konsul does not have.
-pub(crate) async fn unsupported(source: &Client) -> anyhow::Result<Vec<Finding>> {
-    let mut items = of_import(LossKind::Mesh, discovery::mesh_services(source).await?);
+pub(crate) async fn unsupported_objects(source: &Client) -> anyhow::Result<Vec<Finding>> {
+    let mut items = import_findings(LossKind::Mesh, discovery::mesh_services(source).await?);
     for name in Datacenters::read(source).await?.others {
-        items.push(StaysBehind(LossKind::Datacenters).on(format!("datacenter {name}"), "requests to and from it fail"));
+        items.push(
+            StaysBehind(LossKind::Datacenters).finding(format!("datacenter {name}"), "requests to and from it fail"),
+        );
     }
-    for intention in optional("/v1/connect/intentions", source).await? {
+    for intention in optional_list("/v1/connect/intentions", source).await? {
         let what = format!("intention {} => {}", text(&intention, "SourceName"), text(&intention, "DestinationName"));
-        items.push(StaysBehind(LossKind::Mesh).on(what, "Konsul has no service mesh, so nothing enforces it"));
+        items.push(StaysBehind(LossKind::Mesh).finding(what, "Konsul has no service mesh, so nothing enforces it"));
     }
-    for kind in ENTRY_KINDS.split(' ') {
-        for entry in optional(&format!("/v1/config/{kind}"), source).await? {
+    for kind in CONFIG_ENTRY_KINDS.split(' ') {
+        for entry in optional_list(&format!("/v1/config/{kind}"), source).await? {
             let what = format!("{kind} {}", text(&entry, "Name"));
             items.push(if kind == "control-plane-request-limit" {
-                StaysBehind(LossKind::Restrictions).on(what, "Konsul has only http.rate_per_client")
+                StaysBehind(LossKind::Restrictions).finding(what, "Konsul has only http.rate_per_client")
             } else {
-                Serves(LossKind::Mesh).on(what, "it only configures the proxies of a service mesh")
+                OnlyForFeature(LossKind::Mesh).finding(what, "it only configures the proxies of a service mesh")
             });
         }
     }
     for kind in ["namespace", "partition", "peering"] {
-        for object in optional(&format!("/v1/{kind}s"), source).await? {
+        for object in optional_list(&format!("/v1/{kind}s"), source).await? {
             if kind == "peering" || object["Name"] != "default" {
                 let why = format!("Konsul has no {kind}s; nothing of this one is copied");
                 let loss = if kind == "peering" { LossKind::Datacenters } else { LossKind::Partitions };
-                items.push(StaysBehind(loss).on(format!("{kind} {}", text(&object, "Name")), why));
+                items.push(StaysBehind(loss).finding(format!("{kind} {}", text(&object, "Name")), why));
             }
         }
     }
-    Ok(settled(items))
+    Ok(resolve_features(items))
 }
 
 /// Decides on everything that only serves a feature: it stays behind if the other findings show that the feature is in use.
-pub(crate) fn settled(mut findings: Vec<Finding>) -> Vec<Finding> {
+pub(crate) fn resolve_features(mut findings: Vec<Finding>) -> Vec<Finding> {
     let used: BTreeSet<LossKind> = findings.iter().filter_map(Finding::loss).collect();
     for finding in &mut findings {
-        let Serves(kind) = finding.verdict else { continue };
+        let OnlyForFeature(kind) = finding.verdict else { continue };
         if used.contains(&kind) {
             finding.verdict = StaysBehind(kind);
         } else {
@@ -155,11 +157,11 @@ pub(crate) fn settled(mut findings: Vec<Finding>) -> Vec<Finding> {
 }
 
 /// Reads a list that only some versions and configurations of Consul have.
-async fn optional(path: &str, source: &Client) -> anyhow::Result<Vec<Value>> {
-    match source.ask_or(&ApiRequest::get(path), StatusCode::NOT_FOUND).await {
-        Ok(answer) if answer.status == StatusCode::NOT_FOUND => Ok(answer.list().await?),
-        Ok(answer) => Ok(answer.json::<Option<_>>().await?.unwrap_or_default()),
-        Err(error) if ABSENT.iter().any(|words| error.to_string().contains(words)) => Ok(Vec::new()),
+async fn optional_list(path: &str, source: &Client) -> anyhow::Result<Vec<Value>> {
+    match source.send_accepting(&ApiRequest::get(path), StatusCode::NOT_FOUND).await {
+        Ok(response) if response.status == StatusCode::NOT_FOUND => Ok(response.list().await?),
+        Ok(response) => Ok(response.json::<Option<_>>().await?.unwrap_or_default()),
+        Err(error) if UNSUPPORTED_MESSAGES.iter().any(|words| error.to_string().contains(words)) => Ok(Vec::new()),
         Err(error) => Err(error.into()),
     }
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 /// The state of a listening socket in `/proc/net/tcp`.
-const LISTENING: &str = "0A";
+const TCP_LISTEN: &str = "0A";
 /// The directories that the move may add to the arguments of an agent, before and after those of the operator.
 pub(crate) const ADDED_DIRS: [&str; 2] = ["/run/konsul-migrate-first", "/run/konsul-migrate-last"];
 
@@ -46,25 +46,25 @@ pub(crate) fn listens(unit: &str, address: SocketAddr) -> anyhow::Result<bool> {
 }
 
 /// Returns the line of `/proc/PID/cgroup` that names a system service. Users choose the names below their own service manager.
-fn service_group(groups: &str) -> Option<&str> {
+fn service_cgroup(groups: &str) -> Option<&str> {
     groups.lines().find(|it| it.contains("/system.slice/") && it.ends_with(".service") && !it.contains("/user@"))
 }
 
 /// Returns the processes that neither have started `agent` nor descend from it. `parents` has the parent of each process.
-fn unrelated(agent: u32, parents: &BTreeMap<u32, u32>) -> Vec<u32> {
+fn unrelated_pids(agent: u32, parents: &BTreeMap<u32, u32>) -> Vec<u32> {
     let descends = |child: u32, ancestor: u32| {
         std::iter::successors(Some(child), |id| parents.get(id).copied()).take(parents.len()).any(|id| id == ancestor)
     };
     parents.keys().copied().filter(|id| !descends(*id, agent) && !descends(agent, *id)).collect()
 }
 
-fn id_of(dir: &Path) -> Option<u32> {
+fn pid_of(dir: &Path) -> Option<u32> {
     dir.file_name()?.to_str()?.parse().ok()
 }
 
 impl Process {
     /// Returns the target of a link such as `exe` or `cwd`.
-    pub(crate) fn link(&self, name: &str) -> anyhow::Result<PathBuf> {
+    pub(crate) fn read_link(&self, name: &str) -> anyhow::Result<PathBuf> {
         let path = self.dir.join(name);
         let target = fs::read_link(&path).with_context(|| format!("read {}", path.display()))?;
         // An upgrade has replaced the binary.
@@ -81,26 +81,26 @@ impl Process {
 
     /// Returns the systemd service that contains the process, unless it runs in a container.
     pub(crate) fn unit(&self) -> Option<String> {
-        let is_own = |name: &str| self.link(name).ok() == fs::read_link(Path::new("/proc/self").join(name)).ok();
+        let is_own = |name: &str| self.read_link(name).ok() == fs::read_link(Path::new("/proc/self").join(name)).ok();
         let groups =
             fs::read_to_string(self.dir.join("cgroup")).ok().filter(|_| is_own("ns/net") && is_own("ns/pid"))?;
-        service_group(&groups)?.rsplit('/').next().map(str::to_owned)
+        service_cgroup(&groups)?.rsplit('/').next().map(str::to_owned)
     }
 
     /// Returns the names of the other processes in its unit, by process id. Its wrapper, checks and handlers do not count.
-    pub(crate) fn other_programs(&self) -> anyhow::Result<BTreeMap<u32, String>> {
+    pub(crate) fn other_processes(&self) -> anyhow::Result<BTreeMap<u32, String>> {
         let groups = fs::read_to_string(self.dir.join("cgroup")).context("read the unit of Consul")?;
-        let (group, own) = service_group(&groups).zip(id_of(&self.dir)).context("read the unit of Consul")?;
+        let (group, own) = service_cgroup(&groups).zip(pid_of(&self.dir)).context("read the unit of Consul")?;
         let member = |dir: PathBuf| {
             let groups = fs::read_to_string(dir.join("cgroup")).ok()?;
             groups.lines().find(|line| Path::new(line).starts_with(group))?;
             let status = fs::read_to_string(dir.join("status")).ok()?;
-            id_of(&dir).zip(status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok()))
+            pid_of(&dir).zip(status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok()))
         };
         let all = fs::read_dir("/proc").context("list the processes")?;
         let parents = all.flatten().filter_map(|entry| member(entry.path())).collect();
         let named = |id| Some((id, fs::read_to_string(format!("/proc/{id}/comm")).ok()?.trim().to_owned()));
-        Ok(unrelated(own, &parents).into_iter().filter_map(named).collect())
+        Ok(unrelated_pids(own, &parents).into_iter().filter_map(named).collect())
     }
 
     /// Returns the addresses on which it accepts TCP connections. Its configuration may have templates in their place.
@@ -129,8 +129,8 @@ fn sockets(dir: &Path) -> Vec<Socket> {
     // A kernel without IPv6 lacks the second table.
     let tables = ["net/tcp", "net/tcp6"].map(|name| fs::read_to_string(dir.join(name)).unwrap_or_default());
     let socket = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        [_, local, _, LISTENING, _, _, _, user, _, inode, ..] => {
-            Some(Socket { address: address(local)?, user: user.parse().ok()?, inode: inode.parse().ok()? })
+        [_, local, _, TCP_LISTEN, _, _, _, user, _, inode, ..] => {
+            Some(Socket { address: parse_address(local)?, user: user.parse().ok()?, inode: inode.parse().ok()? })
         }
         _ => None,
     };
@@ -138,7 +138,7 @@ fn sockets(dir: &Path) -> Vec<Socket> {
 }
 
 /// Returns the users who accept connections to this address. Unlike their processes, they are visible without root.
-pub(crate) fn users_at(address: SocketAddr) -> Vec<u32> {
+pub(crate) fn listening_users(address: SocketAddr) -> Vec<u32> {
     sockets(Path::new("/proc/self")).iter().filter(|it| covers(it.address, address)).map(|it| it.user).collect()
 }
 
@@ -147,7 +147,7 @@ fn covers(listener: SocketAddr, address: SocketAddr) -> bool {
 }
 
 /// Parses an address of `/proc/net/tcp`, which consists of words in the byte order of the host.
-fn address(text: &str) -> Option<SocketAddr> {
+fn parse_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let words = (0..ip.len()).step_by(8).map(|at| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok());
     let bytes: Vec<u8> = words.collect::<Option<Vec<_>>>()?.into_iter().flat_map(u32::to_ne_bytes).collect();
@@ -165,15 +165,15 @@ mod tests {
     #[test]
     fn only_wrappers_and_children_belong_to_the_agent() {
         let mut parents = BTreeMap::from([(10, 1), (11, 10), (12, 11), (13, 12)]);
-        assert!(unrelated(11, &parents).is_empty());
+        assert!(unrelated_pids(11, &parents).is_empty());
         parents.extend([(20, 10), (21, 20), (30, 1)]);
-        assert_eq!(unrelated(11, &parents), [20, 21, 30]);
+        assert_eq!(unrelated_pids(11, &parents), [20, 21, 30]);
     }
 
     #[test]
     fn a_unit_of_a_user_is_no_system_service() {
-        assert!(service_group("1:cpu:/\n0::/system.slice/consul.service\n").is_some());
-        assert!(service_group("0::/user.slice/user-7.slice/user@7.service/system.slice/consul.service").is_none());
+        assert!(service_cgroup("1:cpu:/\n0::/system.slice/consul.service\n").is_some());
+        assert!(service_cgroup("0::/user.slice/user-7.slice/user@7.service/system.slice/consul.service").is_none());
     }
 
     #[test]

@@ -27,17 +27,17 @@ pub(crate) async fn servers(consul: &Client) -> anyhow::Result<Vec<Server>> {
 
 /// The state of a server of Consul.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Raft {
+pub(crate) struct RaftStatus {
     pub(crate) is_leader: bool,
     pub(crate) term: u64,
     pub(crate) last_index: u64,
     pub(crate) applied_index: u64,
     /// Whether all committed entries are applied.
-    pub(crate) is_settled: bool,
+    pub(crate) is_applied: bool,
 }
 
-impl Raft {
-    pub(crate) async fn of(server: &Client) -> anyhow::Result<Self> {
+impl RaftStatus {
+    pub(crate) async fn read(server: &Client) -> anyhow::Result<Self> {
         let agent: Value = server.get("/v1/agent/self").await?;
         let stats = &agent["Stats"]["raft"];
         let number = |name| text(stats, name).parse::<u64>().with_context(|| format!("Consul does not report {name}"));
@@ -47,16 +47,16 @@ impl Raft {
             term: number("term")?,
             last_index: number("last_log_index")?,
             applied_index,
-            is_settled: number("commit_index")? == applied_index && number("fsm_pending")? == 0,
+            is_applied: number("commit_index")? == applied_index && number("fsm_pending")? == 0,
         })
     }
 
     /// Waits until the server has applied all that it has committed.
-    pub(crate) async fn settled(read: impl AsyncFn() -> anyhow::Result<Self>) -> anyhow::Result<Self> {
+    pub(crate) async fn wait_until_applied(read: impl AsyncFn() -> anyhow::Result<Self>) -> anyhow::Result<Self> {
         let end = Instant::now() + APPLY_TIMEOUT;
         loop {
             let raft = read().await?;
-            if raft.is_settled {
+            if raft.is_applied {
                 return Ok(raft);
             }
             ensure!(Instant::now() < end, "Consul does not apply its log");

@@ -7,9 +7,9 @@
 use super::{
     configuration::Document,
     definitions::{blocks, is_in_container, name},
-    stored::Stored,
+    stored::AgentData,
 };
-use crate::hcl::{self, Members, Value, scalar};
+use crate::hcl::{self, Fields, Value, scalar};
 use konsul_api::migration::Definitions;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,34 +22,34 @@ pub(crate) struct InitialStatus {
     /// Whole services, for a file that Consul reads last.
     pub(crate) services: Vec<Value>,
     /// The ids of the checks that are taken from the data directory. Consul deletes their files.
-    pub(crate) stored: BTreeSet<String>,
+    pub(crate) stored_ids: BTreeSet<String>,
     /// The ids of the checks that begin as critical, although no check of their service is critical in Konsul.
-    pub(crate) lost: BTreeSet<String>,
+    pub(crate) lost_ids: BTreeSet<String>,
 }
 
 struct Builder<'k> {
     konsul: &'k Definitions,
     statuses: BTreeMap<&'k str, &'k str>,
     /// The ids of the checks in Consul's files.
-    in_files: BTreeSet<String>,
+    ids_in_files: BTreeSet<String>,
     result: InitialStatus,
 }
 
 /// Returns a field that Consul accepts with and without its underscores.
-fn field<'m>(fields: &'m Members, name: &str) -> Option<&'m str> {
+fn field<'m>(fields: &'m Fields, name: &str) -> Option<&'m str> {
     scalar(fields, name).or_else(|| scalar(fields, &name.replace('_', ""))).filter(|text| !text.is_empty())
 }
 
 /// Returns the blocks of this name.
-fn blocks_mut<'m>(fields: &'m mut Members, name: &str) -> Vec<&'m mut Members> {
+fn blocks_mut<'m>(fields: &'m mut Fields, name: &str) -> Vec<&'m mut Fields> {
     let values = fields.iter_mut().filter(|(own, _)| own.eq_ignore_ascii_case(name));
     values.flat_map(|(_, value)| value.objects_mut()).filter(|block| !block.is_empty()).collect()
 }
 
 impl InitialStatus {
-    pub(crate) fn derive(documents: &[Document], stored: &Stored, konsul: &Definitions) -> anyhow::Result<Self> {
+    pub(crate) fn derive(documents: &[Document], stored: &AgentData, konsul: &Definitions) -> anyhow::Result<Self> {
         let statuses = konsul.checks.iter().map(|row| (row.check.id.as_str(), row.check.status.as_str())).collect();
-        let mut builder = Builder { konsul, statuses, in_files: BTreeSet::new(), result: Self::default() };
+        let mut builder = Builder { konsul, statuses, ids_in_files: BTreeSet::new(), result: Self::default() };
         let mut services: BTreeSet<&str> = stored.services.keys().map(String::as_str).chain([""]).collect();
         for document in documents.chunks(1) {
             for service in blocks(document, ["services", "service"]).into_iter().filter(|it| !it.is_empty()) {
@@ -65,15 +65,15 @@ impl InitialStatus {
         for (id, row) in &stored.checks {
             let status = builder.statuses.get(id.as_str()).copied();
             // Consul does not start if its configuration has a check without its service.
-            let is_loaded = services.contains(row.check.service_id.as_str()) && !builder.in_files.contains(id);
+            let is_loaded = services.contains(row.check.service_id.as_str()) && !builder.ids_in_files.contains(id);
             if !is_loaded || status == Some(CRITICAL) {
                 continue;
             }
             if let Some(definition) = status.and_then(|status| row.definition(status)) {
                 builder.result.checks.push(Value::Object(hcl::parse(&definition.to_string())?));
-                builder.result.stored.insert(id.clone());
+                builder.result.stored_ids.insert(id.clone());
             } else if !row.unknown_fields().is_empty() {
-                builder.lose(id, &row.check.service_id);
+                builder.record_loss(id, &row.check.service_id);
             }
         }
         Ok(builder.result)
@@ -81,7 +81,7 @@ impl InitialStatus {
 }
 
 impl Builder<'_> {
-    fn add_service(&mut self, service: &Members) {
+    fn add_service(&mut self, service: &Fields) {
         // The order in which checks without an id are numbered. Konsul lacks those in containers.
         let kinds = ["checks", "check"];
         let id = name(service);
@@ -91,7 +91,7 @@ impl Builder<'_> {
         for kind in kinds {
             for check in blocks_mut(&mut repeated, kind) {
                 if is_in_container(check) {
-                    self.lose(&format!("service:{id}"), id);
+                    self.record_loss(&format!("service:{id}"), id);
                     continue;
                 }
                 number += 1;
@@ -106,18 +106,18 @@ impl Builder<'_> {
         self.result.services.push(Value::Object(repeated));
     }
 
-    fn set_status(&mut self, check: &mut Members, id: &str, service_id: &str) {
-        self.in_files.insert(id.to_owned());
-        let Some(status) = self.statuses.get(id) else { return self.lose(id, service_id) };
+    fn set_status(&mut self, check: &mut Fields, id: &str, service_id: &str) {
+        self.ids_in_files.insert(id.to_owned());
+        let Some(status) = self.statuses.get(id) else { return self.record_loss(id, service_id) };
         check.retain(|(name, _)| !name.eq_ignore_ascii_case("status"));
         check.push(("status".to_owned(), Value::Text((*status).to_owned())));
     }
 
-    fn lose(&mut self, id: &str, service_id: &str) {
+    fn record_loss(&mut self, id: &str, service_id: &str) {
         let exists = service_id.is_empty() || self.konsul.services.iter().any(|row| row.service.id == service_id);
         let mut own = self.konsul.checks.iter().filter(|row| row.check.service_id == service_id);
         if exists && own.all(|row| row.check.status != CRITICAL) {
-            self.result.lost.insert(id.to_owned());
+            self.result.lost_ids.insert(id.to_owned());
         }
     }
 }
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
     use serde_json::{from_value, json};
 
-    fn derive(text: &str, stored: &Stored, statuses: &[(&str, &str)]) -> InitialStatus {
+    fn derive(text: &str, stored: &AgentData, statuses: &[(&str, &str)]) -> InitialStatus {
         let check = |(id, status): &(&str, &str)| json!({ "Check": { "CheckID": id, "Status": status, "ServiceID": "a" }, "IsInFile": false });
         let konsul = json!({ "Services": [], "Checks": statuses.iter().map(check).collect::<Vec<_>>() });
         let documents = [Document { origin: String::new(), settings: hcl::parse(text) }];
@@ -146,16 +146,16 @@ mod tests {
             service("", r#"Status = "passing""#)
         );
         let statuses = [("service:a:1", "passing"), ("service:a:2", "critical"), ("disk", "warning")];
-        let found = derive(&text, &Stored::default(), &statuses);
+        let found = derive(&text, &AgentData::default(), &statuses);
         let expected = service(r#"status = "passing""#, r#"status = "critical""#);
         assert_eq!(found.services, [Value::Object(hcl::parse(&expected).unwrap())]);
         assert_eq!(found.checks[0].json(), json!({ "name": "disk", "status": "warning" }));
-        assert_eq!(json!(found.lost), json!(["new"]));
+        assert_eq!(json!(found.lost_ids), json!(["new"]));
     }
 
     #[test]
-    fn a_registered_check_is_repeated_with_its_token_or_named() {
-        let mut stored = Stored::default();
+    fn a_registered_check_is_redefined_with_its_token_or_reported() {
+        let mut stored = AgentData::default();
         for (id, service, novel) in
             [("up", "", 0), ("down", "", 0), ("gone", "", 0), ("orphan", "x", 0), ("novel", "", 1)]
         {
@@ -173,6 +173,6 @@ mod tests {
         let expected = json!({ "id": "up", "name": "n", "notes": "", "service_id": "", "token": "s", "status": "passing",
             "args": ["x"], "interval": "30s", "tls_skip_verify": true });
         assert_eq!(found.checks.iter().map(Value::json).collect::<Vec<_>>(), [expected]);
-        assert_eq!(json!([found.stored, found.lost]), json!([["up"], ["novel"]]));
+        assert_eq!(json!([found.stored_ids, found.lost_ids]), json!([["up"], ["novel"]]));
     }
 }

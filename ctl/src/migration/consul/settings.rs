@@ -1,42 +1,43 @@
 //! Gives each setting of Consul a verdict. Only names are shown, because values may be secrets.
 
 use super::{
-    configuration::{Document, of_tls, values},
-    definitions, effects,
+    behavior,
+    configuration::{Document, tls_setting, values},
+    definitions,
     finding::{Finding, Verdict},
 };
 use crate::{
     duration::parse_go,
-    hcl::{Members, Value, scalar},
+    hcl::{Fields, Value, scalar},
     migration::loss::LossKind as Kind,
 };
-use Rule::{Blocks, Idle, Key, Lost, LostIf, Same, Serves, Step};
+use Rule::{Blocks, Copied, Derived, ForFeature, Handled, Lost, LostIf, Unneeded};
 use std::{ops::RangeInclusive, time::Duration};
 
 /// The effect of the move on a setting.
 #[derive(Debug, Clone, Copy)]
 enum Rule {
     /// Its value becomes that of this key of konsul.toml.
-    Same(&'static str, Form),
+    Copied(&'static str, ValueType),
     /// These keys of konsul.toml are derived from it.
-    Key(&'static str),
+    Derived(&'static str),
     /// It comes along in this way.
-    Step(&'static str),
+    Handled(&'static str),
     /// It is not needed, for this reason.
-    Idle(&'static str),
+    Unneeded(&'static str),
     /// Unless it is switched off, it stays behind with this effect.
     Lost(Kind, &'static str),
     /// If its value and the other settings meet the condition, it stays behind with this effect. Otherwise, the last rule applies.
     LostIf(fn(&Value, &[Document]) -> bool, Kind, &'static str, &'static Rule),
     /// It only serves a feature that the cluster may not use.
-    Serves(Kind, &'static str),
+    ForFeature(Kind, &'static str),
     /// Each of its blocks is judged by this function.
-    Blocks(fn(&Members) -> Vec<Finding>),
+    Blocks(fn(&Fields) -> Vec<Finding>),
 }
 
 /// The type of a value that is copied.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Form {
+pub(crate) enum ValueType {
     Domain,
     Flag,
     Number,
@@ -54,76 +55,76 @@ pub(crate) enum Form {
 /// The values that `cluster.session_ttl_min` accepts.
 pub(crate) const SESSION_TTL_MIN: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(10);
 
-const NO_EFFECT: &Rule = &Idle("it has no effect");
+const NO_EFFECT: &Rule = &Unneeded("it has no effect");
 const NO_SOCKET: &str = "clients of this socket have to use TCP";
 /// The time after which Consul removes a failed host by default.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(72 * 3600);
 
 /// The names of settings, separated by spaces, and their rule. The name of a block covers all of its fields.
 const SETTINGS: &[(&str, Rule)] = &[
-    ("service services", Blocks(definitions::service)),
-    ("check checks", Blocks(definitions::check)),
-    ("watches", Blocks(definitions::watch)),
-    ("datacenter", Key("http.datacenter")),
-    ("domain", Same("dns.domain", Form::Domain)),
-    ("alt_domain", Same("dns.alt_domain", Form::Domain)),
-    ("node_name", Key("node.name")),
-    ("node_meta", Key("node.meta")),
-    ("client_addr", Key("http.listen and dns.listen")),
-    ("ports.http", Key("http.listen")),
-    ("addresses.http", LostIf(is_socket, Kind::Sockets, NO_SOCKET, &Key("http.listen"))),
-    ("ports.https", Key("https.listen")),
+    ("service services", Blocks(definitions::service_findings)),
+    ("check checks", Blocks(definitions::check_findings)),
+    ("watches", Blocks(definitions::watch_findings)),
+    ("datacenter", Derived("http.datacenter")),
+    ("domain", Copied("dns.domain", ValueType::Domain)),
+    ("alt_domain", Copied("dns.alt_domain", ValueType::Domain)),
+    ("node_name", Derived("node.name")),
+    ("node_meta", Derived("node.meta")),
+    ("client_addr", Derived("http.listen and dns.listen")),
+    ("ports.http", Derived("http.listen")),
+    ("addresses.http", LostIf(is_socket, Kind::Sockets, NO_SOCKET, &Derived("http.listen"))),
+    ("ports.https", Derived("https.listen")),
     (
         "addresses.https",
         LostIf(
-            |value, all| is_socket(value, all) && effects::has_https(all),
+            |value, all| is_socket(value, all) && behavior::has_https(all),
             Kind::Sockets,
             NO_SOCKET,
-            &Key("https.listen"),
+            &Derived("https.listen"),
         ),
     ),
-    ("ports.dns addresses.dns", Key("dns.listen")),
-    ("bind_addr", Key("peer.listen")),
-    ("ports.server", Idle("hosts reach the servers of Konsul on port 18300")),
-    ("advertise_addr advertise_addr_ipv4 advertise_addr_ipv6", Key("node.address")),
-    ("enable_script_checks enable_local_script_checks", Key("agent.script_checks")),
-    ("enable_agent_tls_for_checks", Key("agent.check_cert_file")),
-    ("dns_config.node_ttl", Same("dns.node_ttl", Form::Duration)),
-    ("dns_config.service_ttl.*", Same("dns.service_ttl", Form::Duration)),
-    ("dns_config.only_passing", Same("dns.only_passing", Form::Flag)),
-    ("dns_config.max_stale", Same("dns.max_stale", Form::Age)),
-    ("dns_config.allow_stale", Step("Konsul always answers from the state of one server")),
-    ("dns_config.enable_truncate", Same("dns.mark_truncated", Form::Flag)),
-    ("dns_config.udp_answer_limit", Same("dns.udp_answers_max", Form::Number)),
-    ("dns_config.soa.min_ttl", Same("dns.soa_minimum", Form::Seconds)),
+    ("ports.dns addresses.dns", Derived("dns.listen")),
+    ("bind_addr", Derived("peer.listen")),
+    ("ports.server", Unneeded("hosts reach the servers of Konsul on port 18300")),
+    ("advertise_addr advertise_addr_ipv4 advertise_addr_ipv6", Derived("node.address")),
+    ("enable_script_checks enable_local_script_checks", Derived("agent.script_checks")),
+    ("enable_agent_tls_for_checks", Derived("agent.check_cert_file")),
+    ("dns_config.node_ttl", Copied("dns.node_ttl", ValueType::Duration)),
+    ("dns_config.service_ttl.*", Copied("dns.service_ttl", ValueType::Duration)),
+    ("dns_config.only_passing", Copied("dns.only_passing", ValueType::Flag)),
+    ("dns_config.max_stale", Copied("dns.max_stale", ValueType::Age)),
+    ("dns_config.allow_stale", Handled("Konsul always answers from the state of one server")),
+    ("dns_config.enable_truncate", Copied("dns.mark_truncated", ValueType::Flag)),
+    ("dns_config.udp_answer_limit", Copied("dns.udp_answers_max", ValueType::Number)),
+    ("dns_config.soa.min_ttl", Copied("dns.soa_minimum", ValueType::Seconds)),
     (
         "dns_config.soa.expire dns_config.soa.refresh dns_config.soa.retry",
-        Idle("it only concerns zone transfers, which neither system has"),
+        Unneeded("it only concerns zone transfers, which neither system has"),
     ),
-    ("cert_file tls.defaults.cert_file tls.https.cert_file", Key("https.cert_file")),
-    ("key_file tls.defaults.key_file tls.https.key_file", Key("https.key_file")),
+    ("cert_file tls.defaults.cert_file tls.https.cert_file", Derived("https.cert_file")),
+    ("key_file tls.defaults.key_file tls.https.key_file", Derived("https.key_file")),
     (
         "ca_file ca_path verify_incoming verify_incoming_https tls.defaults.ca_file tls.defaults.ca_path \
          tls.defaults.verify_incoming tls.https.ca_file tls.https.ca_path tls.https.verify_incoming",
-        Step(
+        Handled(
             "as https.client_ca_file, if clients of HTTPS need certificates; these need X.509 version 3, and neither P-521 nor CA:TRUE",
         ),
     ),
-    ("limits.kv_max_value_size", Same("http.value_bytes_max", Form::Bytes)),
-    ("limits.txn_max_req_len", Same("http.txn_bytes_max", Form::Bytes)),
-    ("limits.http_max_conns_per_client", Same("http.connections_per_client_max", Form::Limit)),
+    ("limits.kv_max_value_size", Copied("http.value_bytes_max", ValueType::Bytes)),
+    ("limits.txn_max_req_len", Copied("http.txn_bytes_max", ValueType::Bytes)),
+    ("limits.http_max_conns_per_client", Copied("http.connections_per_client_max", ValueType::Limit)),
     (
         "session_ttl_min",
         LostIf(
             |value, _| duration(value).is_some_and(|ttl| !SESSION_TTL_MIN.contains(&ttl)),
             Kind::Sessions,
             "cluster.session_ttl_min gets the nearest time from 1s to 10s",
-            &Same("cluster.session_ttl_min", Form::SessionTtl),
+            &Copied("cluster.session_ttl_min", ValueType::SessionTtl),
         ),
     ),
-    ("log_level", Key("log.level")),
-    ("acl.tokens.default acl_token", Key("http.default_token_file")),
-    ("acl.tokens.dns", Step("its permissions, as the role dns-as-in-consul")),
+    ("log_level", Derived("log.level")),
+    ("acl.tokens.default acl_token", Derived("http.default_token_file")),
+    ("acl.tokens.dns", Handled("its permissions, as the role dns-as-in-consul")),
     (
         "acl.tokens.agent_master acl.tokens.agent_recovery acl_agent_master_token",
         LostIf(
@@ -133,34 +134,34 @@ const SETTINGS: &[(&str, Rule)] = &[
             NO_EFFECT,
         ),
     ),
-    ("server", Step("as the role with which this host joins")),
+    ("server", Handled("as the role with which this host joins")),
     (
         "non_voting_server read_replica",
         Lost(Kind::Voters, "this server votes until you run `konsulctl cluster demote`"),
     ),
-    ("acl.enabled acl_datacenter", Step("as the mode of access control")),
+    ("acl.enabled acl_datacenter", Handled("as the mode of access control")),
     (
         "acl.default_policy acl_default_policy",
         LostIf(
-            |value, all| value.is("allow") && effects::has_access_control(all),
+            |value, all| value.is("allow") && behavior::has_access_control(all),
             Kind::Acl,
             "Konsul refuses what no rule allows",
-            &Step("as the mode of access control"),
+            &Handled("as the mode of access control"),
         ),
     ),
-    ("acl.enable_key_list_policy acl_enable_key_list_policy", Step("as a setting of access control")),
-    ("acl.tokens.master acl.tokens.initial_management acl_master_token", Step("as a token")),
-    ("autopilot", Idle("`konsulctl autopilot` has settings of its own")),
+    ("acl.enable_key_list_policy acl_enable_key_list_policy", Handled("as a setting of access control")),
+    ("acl.tokens.master acl.tokens.initial_management acl_master_token", Handled("as a token")),
+    ("autopilot", Unneeded("`konsulctl autopilot` has settings of its own")),
     (
         "encrypt encrypt_verify_incoming encrypt_verify_outgoing gossip_lan gossip_wan ports.serf_lan ports.serf_wan \
          serf_lan serf_wan serf_lan_allowed_cidrs serf_wan_allowed_cidrs disable_keyring_file disable_coordinates \
          protocol reconnect_timeout_wan advertise_reconnect_timeout",
-        Idle("Konsul has no gossip"),
+        Unneeded("Konsul has no gossip"),
     ),
     (
         "bootstrap bootstrap_expect retry_join start_join retry_interval retry_max rejoin_after_leave \
          leave_on_terminate skip_leave_on_interrupt server_rejoin_age_max auto_config",
-        Idle("a host joins once, with a token, and stays until it is removed"),
+        Unneeded("a host joins once, with a token, and stays until it is removed"),
     ),
     (
         "performance raft_protocol raft_snapshot_interval raft_snapshot_threshold raft_trailing_logs raft_boltdb \
@@ -169,27 +170,27 @@ const SETTINGS: &[(&str, Rule)] = &[
          limits.rpc_rate limits.rpc_max_burst limits.rpc_max_conns_per_client limits.rpc_handshake_timeout \
          limits.rpc_client_timeout limits.https_handshake_timeout raft_prevote_disabled \
          check_output_max_size",
-        Idle("it tunes the internals of Consul"),
+        Unneeded("it tunes the internals of Consul"),
     ),
     (
         "verify_outgoing verify_server_hostname verify_incoming_rpc server_name auto_encrypt tls.internal_rpc \
          tls.defaults.verify_outgoing tls.defaults.verify_server_hostname tls.https.verify_outgoing \
          acl.tokens.agent acl.tokens.replication \
          acl.tokens.config_file_service_registration acl_agent_token acl_replication_token",
-        Idle("nodes of Konsul identify themselves by certificates of their cluster"),
+        Unneeded("nodes of Konsul identify themselves by certificates of their cluster"),
     ),
     (
         "acl.down_policy acl.policy_ttl acl.role_ttl acl.token_ttl acl.enable_token_persistence \
          acl.enable_token_replication acl_down_policy acl_ttl acl_enforce_version_8 enable_acl_replication",
-        Idle("the cluster distributes changes of permissions itself"),
+        Unneeded("the cluster distributes changes of permissions itself"),
     ),
-    ("primary_datacenter retry_interval_wan retry_max_wan", Idle("Konsul has one datacenter")),
-    ("dns_config.recursor_timeout dns_config.recursor_strategy", Idle("it only tunes recursors")),
-    ("ui ui_config.enabled", Key("http.ui")),
+    ("primary_datacenter retry_interval_wan retry_max_wan", Unneeded("Konsul has one datacenter")),
+    ("dns_config.recursor_timeout dns_config.recursor_strategy", Unneeded("it only tunes recursors")),
+    ("ui ui_config.enabled", Derived("http.ui")),
     (
         "ui_dir ui_config.dir ui_content_path ui_config.content_path",
         LostIf(
-            |value, all| effects::has_ui(all) && !is_off(value) && !value.is("/ui/"),
+            |value, all| behavior::has_ui(all) && !is_off(value) && !value.is("/ui/"),
             Kind::Ui,
             "Konsul serves its own web page, at /ui/",
             NO_EFFECT,
@@ -197,17 +198,17 @@ const SETTINGS: &[(&str, Rule)] = &[
     ),
     (
         "log_file log_rotate_bytes log_rotate_duration log_rotate_max_files log_json enable_syslog syslog_facility",
-        Idle("Konsul logs to the journal"),
+        Unneeded("Konsul logs to the journal"),
     ),
     (
         "data_dir dev node_id disable_host_node_id pid_file enable_debug disable_update_check \
          disable_anonymous_signature license_path reporting unix_sockets",
-        Idle("it concerns only Consul's own process"),
+        Unneeded("it concerns only Consul's own process"),
     ),
     (
         "telemetry.disable_hostname telemetry.disable_compat_1.9 telemetry.metrics_prefix telemetry.prefix_filter \
          telemetry.filter_default telemetry.dogstatsd_tags telemetry.enable_host_metrics telemetry.retry_failed_connection",
-        Idle("it only shapes Consul's metrics"),
+        Unneeded("it only shapes Consul's metrics"),
     ),
     (
         "connect config_entries enable_central_service_config ports.grpc ports.grpc_tls addresses.grpc \
@@ -215,12 +216,12 @@ const SETTINGS: &[(&str, Rule)] = &[
          ports.expose_max_port default_intention_policy xds locality ui_config.metrics_provider \
          ui_config.metrics_provider_files ui_config.metrics_provider_options_json ui_config.metrics_proxy \
          ui_config.dashboard_url_templates",
-        Serves(Kind::Mesh, "it only serves the proxies and intentions of a service mesh"),
+        ForFeature(Kind::Mesh, "it only serves the proxies and intentions of a service mesh"),
     ),
     (
         "retry_join_wan start_join_wan advertise_addr_wan advertise_addr_wan_ipv4 advertise_addr_wan_ipv6 \
          translate_wan_addrs primary_gateways peering",
-        Serves(Kind::Datacenters, "it only serves other datacenters"),
+        ForFeature(Kind::Datacenters, "it only serves other datacenters"),
     ),
     (
         "segment segments partition",
@@ -234,10 +235,10 @@ const SETTINGS: &[(&str, Rule)] = &[
     (
         "recursor recursors",
         LostIf(
-            |_, all| effects::recursors(all).contains(&None),
+            |_, all| behavior::recursors(all).contains(&None),
             Kind::Recursors,
             "dns.recursors gets only IP addresses; replace names and templates by them",
-            &Key("dns.recursors"),
+            &Derived("dns.recursors"),
         ),
     ),
     (
@@ -259,25 +260,25 @@ const SETTINGS: &[(&str, Rule)] = &[
         "tls_min_version tls.defaults.tls_min_version tls.https.tls_min_version",
         LostIf(
             |value, all| {
-                effects::has_https(all)
-                    && value.as_str() == of_tls(all, "tls_min_version").map(|(version, _)| version)
+                behavior::has_https(all)
+                    && value.as_str() == tls_setting(all, "tls_min_version").map(|(version, _)| version)
                     && !matches!(value.as_str(), Some("" | "tls12" | "TLSv1_2" | "TLS_AUTO"))
             },
             Kind::Tls,
             "HTTPS accepts TLS 1.2 and 1.3",
-            &Idle("no client of HTTPS gets other versions"),
+            &Unneeded("no client of HTTPS gets other versions"),
         ),
     ),
     (
         "tls_cipher_suites tls.defaults.tls_cipher_suites tls.https.tls_cipher_suites",
         LostIf(
-            |value, all| effects::has_https(all) && !is_off(value),
+            |value, all| behavior::has_https(all) && !is_off(value),
             Kind::Tls,
             "HTTPS offers ECDHE with AES-GCM and ChaCha20, and no other choice",
-            &Idle("no client of HTTPS gets other ciphers"),
+            &Unneeded("no client of HTTPS gets other ciphers"),
         ),
     ),
-    ("tls_prefer_server_cipher_suites", Idle("the order of ciphers excludes no client")),
+    ("tls_prefer_server_cipher_suites", Unneeded("the order of ciphers excludes no client")),
     (
         "discovery_max_stale",
         Lost(Kind::StaleReads, "reads of the catalog and of health need a leader, unless the client adds ?stale"),
@@ -288,7 +289,7 @@ const SETTINGS: &[(&str, Rule)] = &[
             |value, _| duration(value).is_some_and(|time| !time.is_zero() && time < RECONNECT_TIMEOUT),
             Kind::FailedHosts,
             "a failed host stays until `konsulctl cluster remove`",
-            &Idle("it removes failed hosts no sooner than Consul's default"),
+            &Unneeded("it removes failed hosts no sooner than Consul's default"),
         ),
     ),
     ("discard_check_output", Lost(Kind::Checks, "the output of checks is stored and shown")),
@@ -298,7 +299,7 @@ const SETTINGS: &[(&str, Rule)] = &[
             |value, _| value.is("false"),
             Kind::Exec,
             "`consul exec` reaches no host",
-            &Idle("Konsul has no `consul exec`"),
+            &Unneeded("Konsul has no `consul exec`"),
         ),
     ),
     (
@@ -319,9 +320,9 @@ const SETTINGS: &[(&str, Rule)] = &[
 ];
 
 /// Returns the settings whose values are copied, each with its key of konsul.toml.
-pub(crate) fn copied() -> impl Iterator<Item = (&'static str, &'static str, Form)> {
+pub(crate) fn copied_settings() -> impl Iterator<Item = (&'static str, &'static str, ValueType)> {
     SETTINGS.iter().filter_map(|(name, rule)| {
-        let (Same(key, form) | LostIf(.., &Same(key, form))) = *rule else { return None };
+        let (Copied(key, form) | LostIf(.., &Copied(key, form))) = *rule else { return None };
         Some((*name, key, form))
     })
 }
@@ -332,66 +333,67 @@ pub(crate) fn forecast(documents: &[Document]) -> Vec<Finding> {
     for Document { origin, settings } in documents {
         match settings {
             Ok(settings) => {
-                let own = settings.iter().flat_map(|(name, value)| setting(name, value, documents));
+                let own = settings.iter().flat_map(|(name, value)| setting_findings(name, value, documents));
                 found.extend(own.map(|it| Finding { what: format!("{} in {origin}", it.what), ..it }));
             }
             Err(error) => {
                 found.push(
-                    Verdict::Unreadable.on(format!("the settings of {origin}"), format!("they are unknown: {error}")),
+                    Verdict::Unreadable
+                        .finding(format!("the settings of {origin}"), format!("they are unknown: {error}")),
                 );
             }
         }
     }
     if documents.iter().all(|document| document.settings.is_ok()) {
-        found.extend(effects::of_agent(documents));
+        found.extend(behavior::agent_findings(documents));
     }
     found
 }
 
-fn setting(name: &str, value: &Value, all: &[Document]) -> Vec<Finding> {
+fn setting_findings(name: &str, value: &Value, all: &[Document]) -> Vec<Finding> {
     let name = &name.to_lowercase();
     match SETTINGS.iter().find(|(names, _)| names.split(' ').any(|known| known == name)) {
-        Some((_, rule)) => judged(*rule, name, value, all),
+        Some((_, rule)) => apply_rule(*rule, name, value, all),
         None if name.starts_with("dns_config.service_ttl.") => {
             let rule = LostIf(is_own_ttl, Kind::DnsRecords, "Konsul has one TTL for all services", NO_EFFECT);
-            judged(rule, name, value, all)
+            apply_rule(rule, name, value, all)
         }
-        None => members(name, value, all),
+        None => field_findings(name, value, all),
     }
 }
 
-fn judged(rule: Rule, name: &str, value: &Value, all: &[Document]) -> Vec<Finding> {
+fn apply_rule(rule: Rule, name: &str, value: &Value, all: &[Document]) -> Vec<Finding> {
     // Consul merges lists and blocks.
     let is_overridden =
         || value.as_str().is_some() && values(all, name).last().is_some_and(|(last, _)| !std::ptr::eq(*last, value));
     vec![match rule {
-        Blocks(_) if value.objects().is_empty() && is_off(value) => Verdict::NotNeeded.on(name, "it is empty"),
+        Blocks(_) if value.objects().is_empty() && is_off(value) => Verdict::NotNeeded.finding(name, "it is empty"),
         Blocks(_) if value.objects().is_empty() => {
-            Verdict::StaysBehind(Kind::UnknownSettings).on(name, "it is not a block")
+            Verdict::StaysBehind(Kind::UnknownSettings).finding(name, "it is not a block")
         }
         Blocks(judge) => return value.objects().into_iter().flat_map(judge).collect(),
-        Key(key) | Same(key, _) => Verdict::ComesAlong.on(name, format!("as {key}")),
-        Step(how) => Verdict::ComesAlong.on(name, how),
-        Idle(why) => Verdict::NotNeeded.on(name, why),
-        LostIf(applies, .., otherwise) if !applies(value, all) => return judged(*otherwise, name, value, all),
-        Lost(..) | Serves(..) if is_off(value) => Verdict::NotNeeded.on(name, "it is switched off"),
-        Lost(..) | LostIf(..) if is_overridden() => Verdict::NotNeeded.on(name, "a later value overrides it"),
-        Lost(kind, effect) | LostIf(_, kind, effect, _) => Verdict::StaysBehind(kind).on(name, effect),
-        Serves(kind, purpose) => Verdict::Serves(kind).on(name, purpose),
+        Derived(key) | Copied(key, _) => Verdict::ComesAlong.finding(name, format!("as {key}")),
+        Handled(how) => Verdict::ComesAlong.finding(name, how),
+        Unneeded(why) => Verdict::NotNeeded.finding(name, why),
+        LostIf(applies, .., otherwise) if !applies(value, all) => return apply_rule(*otherwise, name, value, all),
+        Lost(..) | ForFeature(..) if is_off(value) => Verdict::NotNeeded.finding(name, "it is switched off"),
+        Lost(..) | LostIf(..) if is_overridden() => Verdict::NotNeeded.finding(name, "a later value overrides it"),
+        Lost(kind, effect) | LostIf(_, kind, effect, _) => Verdict::StaysBehind(kind).finding(name, effect),
+        ForFeature(kind, purpose) => Verdict::OnlyForFeature(kind).finding(name, purpose),
     }]
 }
 
 /// Judges a setting that has no row: by its fields if it is a block with known ones, and otherwise as unknown.
-fn members(name: &str, value: &Value, all: &[Document]) -> Vec<Finding> {
+fn field_findings(name: &str, value: &Value, all: &[Document]) -> Vec<Finding> {
     let below = format!("{name}.");
     let is_block = SETTINGS.iter().flat_map(|(names, _)| names.split(' ')).any(|known| known.starts_with(&below));
-    let members: Vec<_> = value.objects().into_iter().flatten().collect();
-    if !is_block || (members.is_empty() && !is_off(value)) {
-        vec![Verdict::StaysBehind(Kind::UnknownSettings).on(name, "Konsul does not know this setting")]
-    } else if members.is_empty() {
-        vec![Verdict::NotNeeded.on(name, "it is empty")]
+    let fields: Vec<_> = value.objects().into_iter().flatten().collect();
+    if !is_block || (fields.is_empty() && !is_off(value)) {
+        vec![Verdict::StaysBehind(Kind::UnknownSettings).finding(name, "Konsul does not know this setting")]
+    } else if fields.is_empty() {
+        vec![Verdict::NotNeeded.finding(name, "it is empty")]
     } else {
-        members.into_iter().flat_map(|(member, value)| setting(&format!("{below}{member}"), value, all)).collect()
+        fields.into_iter().flat_map(|(field, value)| setting_findings(&format!("{below}{field}"), value, all)).collect()
     }
 }
 
@@ -404,7 +406,7 @@ fn is_socket(value: &Value, _: &[Document]) -> bool {
 }
 
 fn is_token(value: &Value, all: &[Document]) -> bool {
-    !is_off(value) && effects::has_access_control(all)
+    !is_off(value) && behavior::has_access_control(all)
 }
 
 fn is_own_ttl(value: &Value, all: &[Document]) -> bool {
@@ -416,7 +418,7 @@ fn is_off(value: &Value) -> bool {
     match value {
         Value::Text(text) | Value::Word(text) => ["", "false", "null", "-1", "0", "0s"].contains(&text.as_str()),
         Value::List(values) => values.iter().all(is_off),
-        Value::Object(members) => members.is_empty() || scalar(members, "enabled") == Some("false"),
+        Value::Object(fields) => fields.is_empty() || scalar(fields, "enabled") == Some("false"),
     }
 }
 
@@ -432,12 +434,16 @@ mod tests {
             Verdict::ComesAlong => format!("+{what}"),
             Verdict::NotNeeded => format!(".{what}"),
             Verdict::StaysBehind(_) => format!("-{what}"),
-            Verdict::Serves(_) => format!("?{what}"),
+            Verdict::OnlyForFeature(_) => format!("?{what}"),
             other => panic!("{other:?}"),
         };
         let all = parsed(&[text]);
         let settings = all[0].settings.as_ref().unwrap().iter();
-        settings.flat_map(|(name, value)| setting(name, value, &all)).map(signed).collect::<Vec<_>>().join(", ")
+        settings
+            .flat_map(|(name, value)| setting_findings(name, value, &all))
+            .map(signed)
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 
     #[test]
@@ -524,7 +530,7 @@ mod tests {
         let mut seen = BTreeSet::new();
         for (names, rule) in SETTINGS {
             names.split(' ').for_each(|name| assert!(!name.is_empty() && seen.insert(name), "{name}"));
-            if let Key(keys) | Same(keys, _) | LostIf(.., Key(keys) | Same(keys, _)) = rule {
+            if let Derived(keys) | Copied(keys, _) | LostIf(.., Derived(keys) | Copied(keys, _)) = rule {
                 keys.split(" and ").for_each(|key| assert!(known.contains(&format!("(\"{key}\"")), "{key}"));
             }
         }

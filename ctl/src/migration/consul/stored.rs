@@ -5,7 +5,7 @@
 use crate::{
     duration::now_ms,
     file,
-    json::{essence, text, unknown_in_row},
+    json::{text, unknown_in_row, without_empty},
 };
 use anyhow::Context as _;
 use konsul_api::{duration, migration::CheckState};
@@ -14,20 +14,20 @@ use serde_json::{Value, json};
 use std::{collections::BTreeMap, ffi::OsString, fs, io, path::Path, time::Duration};
 
 /// The directory in `checks` in which the move keeps their files during a start. Consul ignores it.
-pub(crate) const SAVED_CHECKS: &str = "konsul-migrate";
+pub(crate) const SAVED_CHECKS_DIR: &str = "konsul-migrate";
 /// The fields of a service that come along, beside its name.
-pub(crate) const OF_SERVICE: [&str; 8] =
+pub(crate) const SERVICE_FIELDS: [&str; 8] =
     ["ID", "Tags", "Address", "Port", "Meta", "TaggedAddresses", "Weights", "EnableTagOverride"];
 /// Konsul refuses a service with one of these, which names the loss.
-pub(crate) const OF_REFUSED_SERVICE: [&str; 3] = ["Kind", "Ports", "SocketPath"];
+pub(crate) const UNSUPPORTED_FIELDS: [&str; 3] = ["Kind", "Ports", "SocketPath"];
 /// Fields of a job that the check itself has, too, or that concern only the service mesh and containers.
-const NOT_OF_JOB: [&str; 7] = ["CheckID", "Name", "Status", "Notes", "ProxyHTTP", "ProxyGRPC", "Shell"];
+const IGNORED_JOB_FIELDS: [&str; 7] = ["CheckID", "Name", "Status", "Notes", "ProxyHTTP", "ProxyGRPC", "Shell"];
 /// The other fields of a job, as Consul's configuration names them. The stored names differ only in case and underscores.
-const OF_JOB: &str = "args http header method body disable_redirects tcp tcp_use_tls udp grpc grpc_use_tls h2ping \
+const JOB_FIELDS: &str = "args http header method body disable_redirects tcp tcp_use_tls udp grpc grpc_use_tls h2ping \
                       h2ping_use_tls tls_server_name tls_skip_verify alias_node alias_service os_service interval \
                       timeout ttl success_before_passing failures_before_warning failures_before_critical \
                       deregister_critical_service_after output_max_size";
-const DURATIONS: [&str; 4] = ["Interval", "Timeout", "TTL", "DeregisterCriticalServiceAfter"];
+const DURATION_FIELDS: [&str; 4] = ["Interval", "Timeout", "TTL", "DeregisterCriticalServiceAfter"];
 
 /// The definitions stay JSON, so that the fields of later versions are noticed.
 #[derive(Debug, Deserialize)]
@@ -62,23 +62,25 @@ pub(crate) struct TtlReport {
 
 /// The content of a data directory, by id.
 #[derive(Debug, Default)]
-pub(crate) struct Stored {
+pub(crate) struct AgentData {
     pub(crate) services: BTreeMap<String, StoredService>,
     pub(crate) checks: BTreeMap<String, StoredCheck>,
     pub(crate) reports: BTreeMap<String, TtlReport>,
 }
 
-impl Stored {
+impl AgentData {
     pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Self> {
         let mut all = Self::default();
-        for (_, row) in rows::<StoredService>(&data_dir.join("services"))? {
+        for (_, row) in read_files::<StoredService>(&data_dir.join("services"))? {
             all.services.insert(text(&row.service, "ID").to_owned(), row);
         }
         let checks = data_dir.join("checks");
-        for (_, row) in rows::<StoredCheck>(&checks.join(SAVED_CHECKS))?.into_iter().chain(rows(&checks)?) {
+        for (_, row) in
+            read_files::<StoredCheck>(&checks.join(SAVED_CHECKS_DIR))?.into_iter().chain(read_files(&checks)?)
+        {
             all.checks.insert(row.check.id.clone(), row);
         }
-        for (_, mut report) in rows::<TtlReport>(&checks.join("state"))? {
+        for (_, mut report) in read_files::<TtlReport>(&checks.join("state"))? {
             if report.expires.is_some_and(|end| end < now_ms() / 1000) {
                 report.check = CheckState { status: "critical".into(), output: "TTL expired".into(), ..report.check };
             }
@@ -90,13 +92,13 @@ impl Stored {
 
 impl StoredService {
     pub(crate) fn unknown_fields(&self) -> Vec<String> {
-        unknown_in_row(&self.service, &format!("Service {}", OF_SERVICE.join(" ")))
+        unknown_in_row(&self.service, &format!("Service {}", SERVICE_FIELDS.join(" ")))
     }
 }
 
 impl StoredCheck {
     pub(crate) fn unknown_fields(&self) -> Vec<String> {
-        self.job.iter().flat_map(job_fields).map(|(name, _)| name).filter(|name| setting(name).is_none()).collect()
+        self.job.iter().flat_map(job_fields).map(|(name, _)| name).filter(|name| setting_name(name).is_none()).collect()
     }
 
     /// Returns the check in the form of Consul's configuration; `None`: that would lose a field.
@@ -105,7 +107,7 @@ impl StoredCheck {
         let mut definition = json!({ "id": id, "name": name, "notes": notes, "service_id": service_id,
             "token": self.token, "status": status });
         for (name, value) in job_fields(self.job.as_ref()?) {
-            definition[setting(&name)?] = value;
+            definition[setting_name(&name)?] = value;
         }
         Some(definition)
     }
@@ -118,24 +120,24 @@ impl TtlReport {
     }
 }
 
-fn setting(field: &str) -> Option<&'static str> {
+fn setting_name(field: &str) -> Option<&'static str> {
     let field = if field == "ScriptArgs" { "args" } else { field };
-    OF_JOB.split(' ').find(|name| name.replace('_', "").eq_ignore_ascii_case(field))
+    JOB_FIELDS.split(' ').find(|name| name.replace('_', "").eq_ignore_ascii_case(field))
 }
 
 /// Returns the job of a check in one form for both systems. It omits defaults, whose fields the receiving version may not know.
 pub(crate) fn job_fields(job: &Value) -> BTreeMap<String, Value> {
     let mut fields = BTreeMap::new();
     for (name, value) in job.as_object().into_iter().flatten() {
-        let nanos = value.as_u64().filter(|nanos| *nanos > 0 && DURATIONS.contains(&name.as_str()));
+        let nanos = value.as_u64().filter(|nanos| *nanos > 0 && DURATION_FIELDS.contains(&name.as_str()));
         let value = nanos.map_or_else(|| value.clone(), |nanos| duration::text(Duration::from_nanos(nanos)).into());
         let is_omitted = match name.as_str() {
             "Method" if value == "GET" => true,
             "OutputMaxSize" if value == 4096 => true,
-            "Timeout" if value == if essence(&job["ScriptArgs"]).is_some() { "30s" } else { "10s" } => true,
+            "Timeout" if value == if without_empty(&job["ScriptArgs"]).is_some() { "30s" } else { "10s" } => true,
             "H2PingUseTLS" => text(job, "H2PING").is_empty(),
             "FailuresBeforeWarning" if value == job["FailuresBeforeCritical"] => true,
-            name => NOT_OF_JOB.contains(&name) || essence(&value).is_none(),
+            name => IGNORED_JOB_FIELDS.contains(&name) || without_empty(&value).is_none(),
         };
         fields.extend((!is_omitted).then(|| (name.clone(), value)));
     }
@@ -143,7 +145,7 @@ pub(crate) fn job_fields(job: &Value) -> BTreeMap<String, Value> {
 }
 
 /// Reads the files in a directory of Consul, and returns each with its name.
-pub(crate) fn rows<T: DeserializeOwned>(dir: &Path) -> anyhow::Result<Vec<(OsString, T)>> {
+pub(crate) fn read_files<T: DeserializeOwned>(dir: &Path) -> anyhow::Result<Vec<(OsString, T)>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.with_context(|| format!("list {}", dir.display()))?,

@@ -22,11 +22,11 @@ pub(crate) async fn dns_tokens(reports: &Reports, consul: &Client) -> anyhow::Re
             token => drop(secrets.insert(accessor, text(&token?, "SecretID").to_owned())),
         }
     }
-    Ok(proven(reports, &secrets))
+    Ok(verified_tokens(reports, &secrets))
 }
 
 /// A host without a proof counts as one without a token. If its DNS then differs, the comparison reports that.
-fn proven(reports: &Reports, secrets: &BTreeMap<&str, String>) -> DnsTokens {
+fn verified_tokens(reports: &Reports, secrets: &BTreeMap<&str, String>) -> DnsTokens {
     let mut tokens = DnsTokens::new();
     for (host, report) in reports {
         let secret = report.dns_token.as_deref().and_then(|accessor| secrets.get(accessor));
@@ -51,7 +51,7 @@ mod tests {
             (None, None),
         ] {
             let report = Report { dns_token: Some("accessor".to_owned()), dns_token_proof, ..Report::default() };
-            assert_eq!(proven(&[("n1".to_owned(), report)].into(), &secrets)["n1"].as_deref(), expected);
+            assert_eq!(verified_tokens(&[("n1".to_owned(), report)].into(), &secrets)["n1"].as_deref(), expected);
         }
     }
 }

@@ -31,22 +31,22 @@ use tokio::{
 };
 
 /// A request with all keys may take this long. The limit of the attempt is lower.
-const LARGE: Duration = Duration::from_secs(3600);
-const AT_ONCE: usize = 32;
+const BULK_TIMEOUT: Duration = Duration::from_secs(3600);
+const CONCURRENCY: usize = 32;
 /// Consul's limits for a transaction. Values grow by a third in JSON.
 const TXN_OPS_MAX: usize = 64;
 const TXN_BYTES_MAX: usize = 256 << 10;
 /// The longest lock delay of both systems.
 const LOCK_DELAY_MAX: Duration = Duration::from_secs(61);
-const RETRY: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The shortest TTL of a session in Consul, which ends it after twice this time.
 const TTL_MIN: &str = "10s";
 
 async fn entries(system: &Client) -> anyhow::Result<Vec<KvEntry>> {
-    let request = ApiRequest::get("/v1/kv/?recurse").patient(LARGE);
-    let answer = system.ask_or(&request, StatusCode::NOT_FOUND).await?.whole()?;
-    let is_empty = answer.status == StatusCode::NOT_FOUND;
-    let bytes = answer.bytes().await?;
+    let request = ApiRequest::get("/v1/kv/?recurse").extend_timeout(BULK_TIMEOUT);
+    let response = system.send_accepting(&request, StatusCode::NOT_FOUND).await?.require_unfiltered()?;
+    let is_empty = response.status == StatusCode::NOT_FOUND;
+    let bytes = response.bytes().await?;
     // On another thread, so that heartbeats continue.
     spawn_blocking(move || if is_empty { Ok(Vec::new()) } else { Ok(serde_json::from_slice(&bytes)?) }).await?
 }
@@ -55,18 +55,18 @@ async fn sessions(system: &Client) -> anyhow::Result<BTreeMap<String, Session>> 
     let mut sessions = BTreeMap::new();
     for mut session in system.list::<Value>("/v1/session/list").await? {
         // Go writes an empty list as null.
-        session.as_object_mut().into_iter().for_each(|members| members.retain(|_, value| !value.is_null()));
+        session.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
         let session: Session = serde_json::from_value(session)?;
         sessions.insert(session.id.clone(), session);
     }
     Ok(sessions)
 }
 
-async fn each<T>(
+async fn run_concurrently<T>(
     items: impl IntoIterator<Item = T>,
     work: impl AsyncFn(T) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    stream::iter(items).map(|item| work(item)).buffer_unordered(AT_ONCE).try_collect().await
+    stream::iter(items).map(|item| work(item)).buffer_unordered(CONCURRENCY).try_collect().await
 }
 
 fn op(verb: &str, entry: &KvEntry, session: &str) -> TxnOp {
@@ -76,9 +76,9 @@ fn op(verb: &str, entry: &KvEntry, session: &str) -> TxnOp {
 
 /// Returns whether the transaction was applied. Unlike a path, it can name every key.
 async fn txn(ops: &[TxnOp], system: &Client) -> anyhow::Result<bool> {
-    let answer = system.ask_or(&ApiRequest::put("/v1/txn").json(&ops)?, StatusCode::CONFLICT).await?;
-    let is_applied = answer.status.is_success();
-    answer.bytes().await?;
+    let response = system.send_accepting(&ApiRequest::put("/v1/txn").json(&ops)?, StatusCode::CONFLICT).await?;
+    let is_applied = response.status.is_success();
+    response.bytes().await?;
     Ok(is_applied)
 }
 
@@ -87,7 +87,7 @@ async fn lock(entry: &KvEntry, session: &str, system: &Client) -> anyhow::Result
     let end = Instant::now() + LOCK_DELAY_MAX;
     while !txn(&[op("lock", entry, session)], system).await? {
         ensure!(Instant::now() < end, "the lock on {} cannot be acquired", shortened(&entry.key));
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
     Ok(())
 }
@@ -100,8 +100,8 @@ async fn end_sessions(is_kept: impl Fn(&str) -> bool, system: &Client) -> anyhow
     }
     let entries = entries(system).await?;
     let held = entries.iter().filter_map(|entry| Some((entry, ending.get(entry.session.as_ref()?)?)));
-    each(held, async |(entry, id)| txn(&[op("unlock", entry, id)], system).await.map(drop)).await?;
-    each(&ending, async |id| {
+    run_concurrently(held, async |(entry, id)| txn(&[op("unlock", entry, id)], system).await.map(drop)).await?;
+    run_concurrently(&ending, async |id| {
         system.json::<bool>(&ApiRequest::put(format!("/v1/session/destroy/{id}"))).await?;
         Ok(())
     })
@@ -113,15 +113,18 @@ pub(super) async fn clear_sessions(konsul: &Client) -> anyhow::Result<()> {
     end_sessions(|_| false, konsul).await
 }
 
-async fn replace(lines: Vec<u8>, count: usize, beyond: u64, konsul: &Client) -> anyhow::Result<()> {
+async fn replace_keys(lines: Vec<u8>, count: usize, beyond: u64, konsul: &Client) -> anyhow::Result<()> {
     let path = Path::new("/v1/internal/migration/keys").with("count", &count).with("beyond", &beyond);
-    konsul.json::<u64>(&ApiRequest::put(path).bytes(lines).patient(LARGE)).await.context("copy the keys")?;
+    konsul
+        .json::<u64>(&ApiRequest::put(path).bytes(lines).extend_timeout(BULK_TIMEOUT))
+        .await
+        .context("copy the keys")?;
     Ok(())
 }
 
 /// Continues the log of a new cluster beyond this index. Everything that it stores later has a higher one than in Consul.
 pub(crate) async fn reserve_indexes(beyond: u64, konsul: &Client) -> anyhow::Result<()> {
-    replace(Vec::new(), 0, beyond, konsul).await
+    replace_keys(Vec::new(), 0, beyond, konsul).await
 }
 
 /// Replaces the keys and sessions of Konsul by those of Consul, whose log ends before the index `beyond`. Returns what stays behind.
@@ -142,8 +145,8 @@ pub(super) async fn copy_to_konsul(consul: &Client, konsul: &Client, beyond: u64
         anyhow::Ok((lines, count, entries))
     });
     let (lines, count, held) = encoded.await??;
-    replace(lines, count, beyond, konsul).await?;
-    each(sessions.values(), async |session| {
+    replace_keys(lines, count, beyond, konsul).await?;
+    run_concurrently(sessions.values(), async |session| {
         let checks: BTreeSet<&String> = session.node_checks.iter().chain(&session.checks).collect();
         let body = json!({ "Name": session.name, "Node": session.node, "LockDelay": format!("{}ns", session.lock_delay),
             "Behavior": session.behavior, "TTL": session.ttl, "NodeChecks": checks, "ServiceChecks": session.service_checks });
@@ -157,17 +160,17 @@ pub(super) async fn copy_to_konsul(consul: &Client, konsul: &Client, beyond: u64
     .await?;
     // While Consul runs, a session may have ended since the keys were read.
     let held = held.iter().filter_map(|entry| Some((entry, sessions.get(entry.session.as_ref()?)?)));
-    each(held, async |(entry, session)| lock(entry, &session.id, konsul).await).await?;
+    run_concurrently(held, async |(entry, session)| lock(entry, &session.id, konsul).await).await?;
     Ok(losses)
 }
 
 /// Ends the sessions of Consul that Konsul lacks, and renews the others, which their clients cannot do yet.
-pub(super) async fn keep_sessions(konsul: &Client, consul: &Client) -> anyhow::Result<()> {
+pub(super) async fn sync_sessions(konsul: &Client, consul: &Client) -> anyhow::Result<()> {
     let alive = sessions(konsul).await?;
     end_sessions(|id| alive.contains_key(id), consul).await?;
-    each(sessions(consul).await?.into_keys(), async |id| {
+    run_concurrently(sessions(consul).await?.into_keys(), async |id| {
         let renewal = ApiRequest::put(format!("/v1/session/renew/{id}"));
-        consul.ask_or(&renewal, StatusCode::NOT_FOUND).await?.bytes().await?;
+        consul.send_accepting(&renewal, StatusCode::NOT_FOUND).await?.bytes().await?;
         Ok(())
     })
     .await
@@ -207,7 +210,7 @@ pub(super) async fn copy_to_consul(konsul: &Client, consul: &Client) -> anyhow::
         }
         fits
     });
-    each(batches, async |batch| write(batch, consul).await).await?;
+    run_concurrently(batches, async |batch| write(batch, consul).await).await?;
     Ok((held, losses))
 }
 
@@ -227,7 +230,11 @@ fn has_ttl(session: &Session) -> bool {
 }
 
 /// Names the locks whose holders may not notice their end in Consul, because they never renew their sessions.
-pub(super) async fn unguarded(held: &[KvEntry], konsul: &Client, consul: &Client) -> anyhow::Result<Vec<String>> {
+pub(super) async fn locks_without_ttl(
+    held: &[KvEntry],
+    konsul: &Client,
+    consul: &Client,
+) -> anyhow::Result<Vec<String>> {
     let (own, known) = (sessions(konsul).await?, sessions(consul).await?);
     let is_unguarded = |id: &String| !known.contains_key(id) && own.get(id).is_some_and(|session| !has_ttl(session));
     let why = "its session ends, and has no TTL; stop its holder first, which may not notice that";
@@ -236,7 +243,7 @@ pub(super) async fn unguarded(held: &[KvEntry], konsul: &Client, consul: &Client
 }
 
 /// Names the sessions that a restart of their agent may end, because its checks begin as critical.
-pub(super) async fn bound_to_checks(system: &Client) -> anyhow::Result<Vec<String>> {
+pub(super) async fn sessions_with_checks(system: &Client) -> anyhow::Result<Vec<String>> {
     let is_bound = |session: &Session| {
         let of_services = session.service_checks.iter().flatten().map(|check| &check.id);
         session.node_checks.iter().chain(&session.checks).chain(of_services).any(|id| id != "serfHealth")
@@ -249,9 +256,9 @@ pub(super) async fn bound_to_checks(system: &Client) -> anyhow::Result<Vec<Strin
 /// Locks these keys in Consul. It cannot create a session with a given id, so a placeholder holds the locks of a session that it lacks.
 /// The placeholder expires when the former holder must have noticed its loss. It has that holder's host and lock delay, because Consul
 /// also ends the sessions of a host that it removes.
-pub(super) async fn hold_in_consul(held: &[KvEntry], konsul: &Client, consul: &Client) -> anyhow::Result<()> {
+pub(super) async fn lock_in_consul(held: &[KvEntry], konsul: &Client, consul: &Client) -> anyhow::Result<()> {
     let known = sessions(consul).await?;
-    each(sessions(konsul).await?.into_values(), async |session| {
+    run_concurrently(sessions(konsul).await?.into_values(), async |session| {
         let keys: Vec<&KvEntry> = held.iter().filter(|entry| entry.session.as_ref() == Some(&session.id)).collect();
         let id = if keys.is_empty() || known.contains_key(&session.id) {
             session.id
@@ -261,7 +268,7 @@ pub(super) async fn hold_in_consul(held: &[KvEntry], konsul: &Client, consul: &C
                 "TTL": if has_ttl(&session) { &session.ttl } else { TTL_MIN } });
             consul.json::<SessionCreated>(&ApiRequest::put("/v1/session/create").json(&body)?).await?.id
         };
-        each(keys, async |entry| lock(entry, &id, consul).await).await
+        run_concurrently(keys, async |entry| lock(entry, &id, consul).await).await
     })
     .await
 }
@@ -269,9 +276,9 @@ pub(super) async fn hold_in_consul(held: &[KvEntry], konsul: &Client, consul: &C
 /// Continues Consul's log after this index, so that blocking queries with an index of Konsul return at the next change. Consul does that
 /// when it restores a snapshot with such an index, so it gets its own state back in this form.
 pub(super) async fn raise_index_of_consul(index: u64, consul: &Client) -> anyhow::Result<()> {
-    let archive = consul.ask(&ApiRequest::get("/v1/snapshot").patient(LARGE)).await?.bytes().await?;
+    let archive = consul.send_ok(&ApiRequest::get("/v1/snapshot").extend_timeout(BULK_TIMEOUT)).await?.bytes().await?;
     let archive = spawn_blocking(move || with_index(&archive, index)).await?.context("read Consul's snapshot")?;
-    consul.ask(&ApiRequest::put("/v1/snapshot").bytes(archive).patient(LARGE)).await?.bytes().await?;
+    consul.send_ok(&ApiRequest::put("/v1/snapshot").bytes(archive).extend_timeout(BULK_TIMEOUT)).await?.bytes().await?;
     Ok(())
 }
 

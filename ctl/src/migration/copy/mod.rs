@@ -12,4 +12,4 @@ pub(super) use keys::reserve_indexes;
 pub(super) use scope::Scope;
 pub(super) use to_consul::ToConsul;
 pub(super) use to_konsul::ToKonsul;
-pub(crate) use token::offer as offer_token;
+pub(crate) use token::prepare_replacement as offer_token;

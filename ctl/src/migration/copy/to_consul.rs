@@ -7,12 +7,12 @@ use crate::{
     context::Context,
     import::{
         acl::Mirror as AclMirror,
-        discovery::mirror::{self, Mirror, To},
+        discovery::mirror::{self, Mirror, TargetSystem},
         transfer::may_hide_entries,
     },
     json::text,
     migration::{
-        consul::raft::Raft,
+        consul::raft::RaftStatus,
         loss::{LossKind, Losses},
         record::{Record, Reports},
         seam::{ClusterCopy, Target},
@@ -36,38 +36,38 @@ pub(crate) struct ToConsul<'c> {
     scope: Scope<'c>,
     consul: Context,
     /// The token of `back --token-file`.
-    offered_token: Option<HeaderValue>,
-    access: AclMirror,
+    operator_token: Option<HeaderValue>,
+    acl: AclMirror,
     catalog: Mirror,
     /// The keys that were locked at the last pass.
-    locked: Vec<KvEntry>,
+    locked_keys: Vec<KvEntry>,
 }
 
 impl<'c> ToConsul<'c> {
     pub(crate) fn new(scope: Scope<'c>) -> anyhow::Result<Self> {
         Ok(Self {
             consul: Context::new(scope.consul(Target::ConsulAside), scope.konsul.output),
-            offered_token: token::take_offered()?,
-            access: AclMirror::default(),
-            catalog: Mirror::new(To::Consul, &scope.hosts),
-            locked: Vec::new(),
+            operator_token: token::take_operator_token()?,
+            acl: AclMirror::default(),
+            catalog: Mirror::new(TargetSystem::Consul, &scope.hosts),
+            locked_keys: Vec::new(),
             scope,
         })
     }
 
-    async fn pass(&mut self) -> anyhow::Result<Losses> {
+    async fn run_pass(&mut self) -> anyhow::Result<Losses> {
         let konsul = &self.scope.konsul.client;
         let consul = &self.consul.client;
-        keys::keep_sessions(konsul, consul).await?;
+        keys::sync_sessions(konsul, consul).await?;
         let mut losses = Losses::default();
         if self.scope.state.accessor.is_some() {
-            losses.add(LossKind::Acl, Box::pin(self.access.copy_to_consul(konsul, &self.consul)).await?);
+            losses.add(LossKind::Acl, Box::pin(self.acl.copy_to_consul(konsul, &self.consul)).await?);
         }
         losses.add(LossKind::Catalog, Box::pin(self.catalog.copy(konsul, consul)).await?);
         let (locked, refused) = Box::pin(keys::copy_to_consul(konsul, consul)).await?;
         losses.add(LossKind::Keys, refused);
-        losses.add(LossKind::Sessions, keys::unguarded(&locked, konsul, consul).await?);
-        self.locked = locked;
+        losses.add(LossKind::Sessions, keys::locks_without_ttl(&locked, konsul, consul).await?);
+        self.locked_keys = locked;
         Ok(losses)
     }
 }
@@ -78,14 +78,16 @@ impl ClusterCopy for ToConsul<'_> {
         let konsul = &scope.konsul.client;
         let consul = &self.consul.client;
         let anonymous = scope.host.consul(Target::ConsulAside, HeaderValue::from_static("anonymous"));
-        anonymous.json_within::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), ELECTION_TIMEOUT).await?;
+        anonymous
+            .json_with_retry::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), ELECTION_TIMEOUT)
+            .await?;
         if scope.state.accessor.is_some() {
-            token::introduce(&scope.token, self.offered_token.take(), &scope.state, consul).await?;
+            token::ensure_in_consul(&scope.token, self.operator_token.take(), &scope.state, consul).await?;
         }
         ensure!(!may_hide_entries(consul).await?, "the token is no management token of Consul; use --token-file");
         scope.refuse_unprepared(consul, true).await?;
-        keys::keep_sessions(konsul, consul).await?;
-        let mut losses = Losses::of(LossKind::Sessions, keys::bound_to_checks(konsul).await?);
+        keys::sync_sessions(konsul, consul).await?;
+        let mut losses = Losses::with_kind(LossKind::Sessions, keys::sessions_with_checks(konsul).await?);
         if scope.state.accessor.is_some() {
             Box::pin(create_tokens(scope, consul)).await?;
         } else if konsul.get::<ModeResponse>("/v1/acl/mode").await?.mode != Mode::Off {
@@ -95,24 +97,25 @@ impl ClusterCopy for ToConsul<'_> {
             );
         }
         let index = Record::read(konsul).await?.index;
-        if Raft::of(consul).await?.last_index < index + INDEX_MARGIN / 2 {
+        if RaftStatus::read(consul).await?.last_index < index + INDEX_MARGIN / 2 {
             keys::raise_index_of_consul(index + INDEX_MARGIN, consul).await?;
         }
         Ok(losses)
     }
 
     async fn first_pass(&mut self) -> anyhow::Result<Losses> {
-        self.catalog = Mirror::new(To::Consul, &(&self.scope.hosts | &mirror::members(&self.consul.client).await?));
-        self.pass().await
+        self.catalog =
+            Mirror::new(TargetSystem::Consul, &(&self.scope.hosts | &mirror::members(&self.consul.client).await?));
+        self.run_pass().await
     }
 
     async fn last_pass(&mut self) -> anyhow::Result<Losses> {
-        self.pass().await
+        self.run_pass().await
     }
 
     async fn conclude(&mut self) -> anyhow::Result<()> {
         self.scope.refuse_unprepared(&self.consul.client, true).await?;
-        keys::hold_in_consul(&self.locked, &self.scope.konsul.client, &self.consul.client).await
+        keys::lock_in_consul(&self.locked_keys, &self.scope.konsul.client, &self.consul.client).await
     }
 }
 

@@ -5,13 +5,13 @@ use crate::{
     client::{ApiRequest, Client},
     import::{
         acl::{DnsTokens, Mirror as AclMirror},
-        discovery::mirror::{self, Mirror, To},
+        discovery::mirror::{self, Mirror, TargetSystem},
         transfer::may_hide_entries,
     },
     migration::{
         consul::{
             finding, objects,
-            raft::{self, Raft},
+            raft::{self, RaftStatus},
         },
         loss::{LossKind, Losses},
         record::{self, Reports},
@@ -27,38 +27,42 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The time for new servers of Konsul to get their votes.
-const VOTES_TIMEOUT: Duration = Duration::from_secs(30);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which a difference may be due to a check that one system has not run yet.
-const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Consul writes fewer entries between the two copies. So Konsul's log need not jump while clients wait.
 const INDEX_MARGIN: u64 = 1_000_000;
 
 pub(crate) struct ToKonsul<'c> {
     scope: Scope<'c>,
-    access: AclMirror,
+    acl: AclMirror,
     dns_tokens: DnsTokens,
     catalog: Mirror,
 }
 
 impl<'c> ToKonsul<'c> {
     pub(crate) async fn new(scope: Scope<'c>) -> anyhow::Result<Self> {
-        let catalog = Mirror::new(To::Konsul, &record::joined(&scope.konsul.client).await?);
-        Ok(Self { scope, access: AclMirror::default(), dns_tokens: DnsTokens::new(), catalog })
+        let catalog = Mirror::new(TargetSystem::Konsul, &record::joined_hosts(&scope.konsul.client).await?);
+        Ok(Self { scope, acl: AclMirror::default(), dns_tokens: DnsTokens::new(), catalog })
     }
 
     /// Returns a client that reads all that the frozen Consul has acknowledged.
     fn frozen_consul(&self) -> Client {
         let scope = &self.scope;
-        if scope.state.has_one_server { scope.consul(Target::ConsulAside) } else { scope.consul(Target::Owner).stale() }
+        if scope.state.has_one_server {
+            scope.consul(Target::ConsulAside)
+        } else {
+            scope.consul(Target::PortOwner).stale()
+        }
     }
 
-    async fn pass(&mut self, consul: &Client, index_margin: u64) -> anyhow::Result<Losses> {
+    async fn run_pass(&mut self, consul: &Client, index_margin: u64) -> anyhow::Result<Losses> {
         let konsul = self.scope.konsul;
-        let beyond = Raft::of(consul).await?.last_index + index_margin;
+        let beyond = RaftStatus::read(consul).await?.last_index + index_margin;
         let mut losses = Losses::default();
         if self.scope.state.accessor.is_some() {
-            losses.add(LossKind::Acl, Box::pin(self.access.copy_to_konsul(consul, konsul, &self.dns_tokens)).await?);
+            losses.add(LossKind::Acl, Box::pin(self.acl.copy_to_konsul(consul, konsul, &self.dns_tokens)).await?);
         }
         losses.add(LossKind::Catalog, Box::pin(self.catalog.copy(consul, &konsul.client)).await?);
         losses.add(LossKind::Catalog, mirror::copy_tags(&self.scope.hosts, consul, &konsul.client).await?);
@@ -69,20 +73,20 @@ impl<'c> ToKonsul<'c> {
 
 impl ClusterCopy for ToKonsul<'_> {
     async fn check(&mut self, reports: &Reports) -> anyhow::Result<Losses> {
-        self.dns_tokens = dns_tokens(reports, &self.scope.consul(Target::Owner)).await?;
-        let consul = &self.scope.consul(Target::Owner);
+        self.dns_tokens = dns_tokens(reports, &self.scope.consul(Target::PortOwner)).await?;
+        let consul = &self.scope.consul(Target::PortOwner);
         let konsul = &self.scope.konsul.client;
         ensure!(
             !may_hide_entries(consul).await?,
             "the stored token may not read everything in Consul; run `sudo konsulctl migrate prepare --token-file FILE` with \
              a management token"
         );
-        let mut losses = finding::losses(&objects::unsupported(consul).await?);
+        let mut losses = finding::losses(&objects::unsupported_objects(consul).await?);
         if self.scope.state.has_one_server {
-            losses.add(LossKind::Sessions, keys::bound_to_checks(consul).await?);
+            losses.add(LossKind::Sessions, keys::sessions_with_checks(consul).await?);
         }
-        wait_for_votes(consul, konsul).await?;
-        let end = Instant::now() + AGREEMENT_TIMEOUT;
+        wait_for_voters(consul, konsul).await?;
+        let end = Instant::now() + CONVERGENCE_TIMEOUT;
         let mut lasting = mirror::differences(&self.scope.hosts, consul, konsul).await?;
         while !lasting.is_empty() && Instant::now() < end {
             sleep(POLL_INTERVAL).await;
@@ -94,16 +98,16 @@ impl ClusterCopy for ToKonsul<'_> {
     }
 
     async fn first_pass(&mut self) -> anyhow::Result<Losses> {
-        let losses = self.pass(&self.scope.consul(Target::Owner), INDEX_MARGIN).await?;
+        let losses = self.run_pass(&self.scope.consul(Target::PortOwner), INDEX_MARGIN).await?;
         keys::clear_sessions(&self.scope.konsul.client).await?;
         if self.scope.state.accessor.is_none() {
-            open_administration(&self.scope.konsul.client).await?;
+            allow_anonymous_admin(&self.scope.konsul.client).await?;
         }
         Ok(losses)
     }
 
     async fn last_pass(&mut self) -> anyhow::Result<Losses> {
-        self.pass(&self.frozen_consul(), 0).await
+        self.run_pass(&self.frozen_consul(), 0).await
     }
 
     async fn conclude(&mut self) -> anyhow::Result<()> {
@@ -112,7 +116,7 @@ impl ClusterCopy for ToKonsul<'_> {
 }
 
 /// Without access control, Consul lets each client save snapshots and reload. Backup jobs and deployments depend on that.
-async fn open_administration(konsul: &Client) -> anyhow::Result<()> {
+async fn allow_anonymous_admin(konsul: &Client) -> anyhow::Result<()> {
     if konsul.get::<ModeResponse>("/v1/acl/mode").await?.mode == Mode::Off {
         let wanted = ModeRequest { mode: Mode::Off, administration: Some(Administration::Everyone), key_list: None };
         konsul.json::<ModeResponse>(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?;
@@ -121,9 +125,9 @@ async fn open_administration(konsul: &Client) -> anyhow::Result<()> {
 }
 
 /// Waits until Konsul survives as many failures as Consul.
-async fn wait_for_votes(consul: &Client, konsul: &Client) -> anyhow::Result<()> {
+async fn wait_for_voters(consul: &Client, konsul: &Client) -> anyhow::Result<()> {
     let tolerated = raft::servers(consul).await?.iter().filter(|server| server.voter).count().saturating_sub(1) / 2;
-    let end = Instant::now() + VOTES_TIMEOUT;
+    let end = Instant::now() + PROMOTION_TIMEOUT;
     while usize::try_from(konsul.get::<ClusterStatus>("/v1/cluster/status").await?.failure_tolerance)? < tolerated {
         ensure!(
             Instant::now() < end,

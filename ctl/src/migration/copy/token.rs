@@ -19,36 +19,40 @@ use std::{fs, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// The file in which the command leaves the operator's token for the service of this host.
-const OFFERED: &str = "consul.token";
+const OPERATOR_TOKEN_FILE: &str = "consul.token";
 /// A server of Consul may be replaying its log, and remembers for 30 s that a token was unknown.
-const CATCH_UP: Duration = Duration::from_secs(60);
-const RETRY: Duration = Duration::from_millis(100);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-fn management() -> Value {
+fn management_token_body() -> Value {
     json!({ "Description": TOKEN_DESCRIPTION, "Policies": [{ "ID": MANAGEMENT_POLICY }] })
 }
 
 /// Creates the new token in Konsul, unless an earlier command has, and stores the operator's token for the next attempt.
-pub(crate) async fn offer(secret: &HeaderValue, state: &mut State, konsul: &Client) -> anyhow::Result<()> {
+pub(crate) async fn prepare_replacement(
+    secret: &HeaderValue,
+    state: &mut State,
+    konsul: &Client,
+) -> anyhow::Result<()> {
     let tokens: Vec<Value> = konsul.get("/v1/acl/tokens").await?;
     let token = match tokens.into_iter().find(|token| token["Description"] == TOKEN_DESCRIPTION) {
         Some(token) => token,
-        None => konsul.json(&ApiRequest::put("/v1/acl/token").json(&management())?).await?,
+        None => konsul.json(&ApiRequest::put("/v1/acl/token").json(&management_token_body())?).await?,
     };
     state.accessor = Some(text(&token, "AccessorID").to_owned());
-    system::save(&system::own(OFFERED), secret, Readers::Root)
+    system::save(&system::state_path(OPERATOR_TOKEN_FILE), secret, Readers::Root)
 }
 
 /// Returns the operator's token, if there is one, and removes its file.
-pub(super) fn take_offered() -> anyhow::Result<Option<HeaderValue>> {
-    let path = system::own(OFFERED);
+pub(super) fn take_operator_token() -> anyhow::Result<Option<HeaderValue>> {
+    let path = system::state_path(OPERATOR_TOKEN_FILE);
     let secret = path.exists().then(|| fs::read(&path)).transpose().context("read the token of Consul")?;
     system::remove(&path)?;
     Ok(secret.map(HeaderValue::try_from).transpose()?)
 }
 
 /// Makes sure that Consul knows the token of the move, which this client sends.
-pub(super) async fn introduce(
+pub(super) async fn ensure_in_consul(
     secret: &HeaderValue,
     offered: Option<HeaderValue>,
     state: &State,
@@ -59,10 +63,10 @@ pub(super) async fn introduce(
         known => drop(known?),
     }
     // The leader has answered so far. This request is judged by the server of this host.
-    let end = Instant::now() + CATCH_UP;
+    let end = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         match consul.get::<Value>("/v1/agent/members").await {
-            Err(error) if error.status() == Some(403) && Instant::now() < end => sleep(RETRY).await,
+            Err(error) if error.status() == Some(403) && Instant::now() < end => sleep(RETRY_DELAY).await,
             accepted => return Ok(accepted.map(drop)?),
         }
     }
@@ -76,9 +80,14 @@ async fn create(
 ) -> anyhow::Result<()> {
     let advice = "name a management token that Consul had at the switch with --token-file";
     let Some(offered) = offered else { bail!("Consul does not know the token of the move; {advice}") };
-    let mut token = management();
+    let mut token = management_token_body();
     (token["AccessorID"], token["SecretID"]) = (json!(state.accessor), secret.to_str()?.into());
-    match consul.again().by(Some(offered)).json::<Value>(&ApiRequest::put("/v1/acl/token").json(&token)?).await {
+    match consul
+        .recreate()
+        .with_token(Some(offered))
+        .json::<Value>(&ApiRequest::put("/v1/acl/token").json(&token)?)
+        .await
+    {
         Err(error) if error.status() == Some(403) => bail!("Consul refuses the token of --token-file; {advice}"),
         created => Ok(created.map(drop)?),
     }

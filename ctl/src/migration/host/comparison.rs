@@ -36,7 +36,7 @@ impl Secret {
     fn create(name: &str) -> anyhow::Result<Self> {
         let mut random = [0; 16];
         SystemRandom::new().fill(&mut random).map_err(|_| anyhow!("the operating system gives no random numbers"))?;
-        let secret = Self { path: system::own(name), value: konsul_api::text::hex(&random) };
+        let secret = Self { path: system::state_path(name), value: konsul_api::text::hex(&random) };
         system::save(&secret.path, &secret.value, Readers::Konsul)?;
         Ok(secret)
     }
@@ -79,10 +79,10 @@ pub(super) async fn run(host: &Installation, konsul: &Client, state: &State) -> 
             has_recursors: ["recursors", "recursor"]
                 .iter()
                 .any(|name| !configuration::values(&documents, name).is_empty()),
-            consul: host.consul(Target::Owner, dns_token.clone().unwrap_or_else(|| token.clone())),
-            konsul: konsul.again().by(dns_token),
+            consul: host.consul(Target::PortOwner, dns_token.clone().unwrap_or_else(|| token.clone())),
+            konsul: konsul.recreate().with_token(dns_token),
         },
-        consul: host.consul(Target::Owner, token),
+        consul: host.consul(Target::PortOwner, token),
         konsul,
     };
     tokio::select! {
@@ -100,18 +100,18 @@ async fn step_ended(state: &State, konsul: &Client) {
 
 fn listener(port: Port, consul_unit: String, konsul_pid: &str, secret: &Secret) -> anyhow::Result<Listener> {
     let is_encrypted = port.protocol == Protocol::Https;
-    let address = port.at(Target::Owner);
-    let owns = Rc::new(move |address| process::listens(&consul_unit, address).unwrap_or(false));
-    let consul = Endpoint { address, is_encrypted, source: None, secret: None, owns };
+    let address = port.address_of(Target::PortOwner);
+    let owns_address = Rc::new(move |address| process::listens(&consul_unit, address).unwrap_or(false));
+    let consul = Endpoint { address, is_encrypted, source: None, secret: None, owns_address };
 
     let source = Some(address.ip()).filter(|ip| ip.is_ipv4() && !ip.is_loopback());
-    let address = port.at(Target::KonsulAside);
+    let address = port.address_of(Target::KonsulAside);
     // The daemon also has the sockets that systemd has opened for it.
     let daemon = Process { dir: format!("/proc/{konsul_pid}").into(), arguments: Vec::new() };
-    let owns = Rc::new(move |address: SocketAddr| daemon.listeners().is_ok_and(|all| all.contains(&address)));
-    ensure!(owns(address), "Konsul does not listen on {address}; `ss -lntup` shows the process that has it");
+    let owns_address = Rc::new(move |address: SocketAddr| daemon.listeners().is_ok_and(|all| all.contains(&address)));
+    ensure!(owns_address(address), "Konsul does not listen on {address}; `ss -lntup` shows the process that has it");
     Ok(Listener {
         consul,
-        konsul: Endpoint { address, is_encrypted, source, secret: Some(secret.value.clone()), owns },
+        konsul: Endpoint { address, is_encrypted, source, secret: Some(secret.value.clone()), owns_address },
     })
 }

@@ -2,7 +2,7 @@
 
 use super::{
     installation::Installation,
-    services::registrations::of_konsul,
+    services::registrations::konsul_definitions,
     setup::CONFIG,
     substitute,
     system::{self, Readers, entries, systemctl},
@@ -21,16 +21,16 @@ use std::{
 };
 
 /// A copy has its original path below this directory.
-const COPIES: &str = "/etc/konsul/from-consul";
+const COPIES_DIR: &str = "/etc/konsul/from-consul";
 /// A second name for the ids of Consul's user and group, so that handlers keep their files.
 const WATCH_USER: &str = "konsul-watch";
 /// While this file exists, Konsul may still use the original paths.
-const RESTART_DUE: &str = "paths-changed";
+const RESTART_MARKER: &str = "paths-changed";
 const UNIT_DIRECTORIES: [&str; 4] =
     ["/etc/systemd/system", "/usr/local/lib/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
-const JOB_DIRECTORIES: [&str; 5] =
+const CRON_DIRECTORIES: [&str; 5] =
     ["/etc/cron.d", "/etc/cron.hourly", "/etc/cron.daily", "/etc/cron.weekly", "/var/spool/cron/crontabs"];
-const COMMANDS: &str = "acl catalog event force-leave info join kv leave lock login logout maint members operator reload \
+const CONSUL_COMMANDS: &str = "acl catalog event force-leave info join kv leave lock login logout maint members operator reload \
                         services snapshot validate watch";
 
 fn is_separator(letter: char) -> bool {
@@ -45,13 +45,14 @@ fn words(text: &str) -> Vec<&str> {
 }
 
 fn calls_consul(text: &str) -> bool {
-    let is_call = |pair: &[&str]| Path::new(pair[0]).ends_with("consul") && COMMANDS.split(' ').any(|it| it == pair[1]);
+    let is_call =
+        |pair: &[&str]| Path::new(pair[0]).ends_with("consul") && CONSUL_COMMANDS.split(' ').any(|it| it == pair[1]);
     words(text).windows(2).any(is_call)
 }
 
 /// Returns the text with the paths of the copies in place of these paths.
-fn redirected(text: &str, paths: &BTreeSet<&str>) -> String {
-    let prefix = |piece: &str| if paths.contains(piece.trim_end_matches(is_separator)) { COPIES } else { "" };
+fn redirect_paths(text: &str, paths: &BTreeSet<&str>) -> String {
+    let prefix = |piece: &str| if paths.contains(piece.trim_end_matches(is_separator)) { COPIES_DIR } else { "" };
     text.split_inclusive(is_separator).flat_map(|piece| [prefix(piece), piece]).collect()
 }
 
@@ -64,7 +65,7 @@ fn read_text(path: &Path) -> Option<String> {
     String::from_utf8(file::read_regular(path).ok()?).ok()
 }
 
-fn is_program(path: &Path, about: &Metadata) -> bool {
+fn is_executable(path: &Path, about: &Metadata) -> bool {
     about.mode() & 0o111 != 0
         || path.extension().is_some_and(|end| ["sh", "py", "pl", "rb"].iter().any(|it| end == *it))
 }
@@ -87,7 +88,7 @@ struct NewFile {
 impl NewFile {
     fn save(&self, path: &Path) -> anyhow::Result<()> {
         fs::create_dir_all(file::parent(path))?;
-        let mut whole = file::WholeFile::create(path.to_owned())?;
+        let mut whole = file::AtomicFile::create(path.to_owned())?;
         whole.write(&self.content)?;
         let handle = whole.handle()?;
         fchown(&handle, Some(self.uid), Some(self.gid))?;
@@ -99,7 +100,7 @@ impl NewFile {
 /// The dependencies of this host, and the changes that end them.
 pub(super) struct Takeover<'h> {
     host: &'h Installation,
-    pub(super) found: Dependencies,
+    pub(super) dependencies: Dependencies,
     copies: BTreeMap<PathBuf, NewFile>,
     /// The files that name the copies afterwards.
     edits: BTreeMap<PathBuf, NewFile>,
@@ -108,21 +109,21 @@ pub(super) struct Takeover<'h> {
 
 impl<'h> Takeover<'h> {
     pub(super) async fn plan(host: &'h Installation, konsul: &Client) -> anyhow::Result<Self> {
-        let found = Dependencies::default();
-        let mut plan = Self { host, found, copies: BTreeMap::new(), edits: BTreeMap::new(), watch_user: None };
+        let dependencies = Dependencies::default();
+        let mut plan = Self { host, dependencies, copies: BTreeMap::new(), edits: BTreeMap::new(), watch_user: None };
         let daemon = User::from_name("konsul")?.context("the user konsul does not exist")?;
         let is_read = |path: &PathBuf| path.extension().is_some_and(|it| it == "json" || it == "hcl" || it == "toml");
         for path in entries("/etc/konsul/services.d")?.into_iter().filter(is_read).chain([CONFIG.into()]) {
-            plan.add_own_file(&path, &daemon)?;
+            plan.add_konsul_file(&path, &daemon)?;
         }
         for unit in &host.watches {
             plan.add_watch(unit)?;
         }
-        for row in of_konsul(konsul).await?.checks.into_iter().filter(|row| !row.is_in_file) {
+        for row in konsul_definitions(konsul).await?.checks.into_iter().filter(|row| !row.is_in_file) {
             plan.add_command(&format!("the check {}", row.check.id), &row.job.unwrap_or_default().to_string());
         }
         plan.add_units()?;
-        for dir in JOB_DIRECTORIES {
+        for dir in CRON_DIRECTORIES {
             for path in entries(dir)?.into_iter().chain(["/etc/crontab".into()]) {
                 plan.add_command(&path.display().to_string(), &read_text(&path).unwrap_or_default());
             }
@@ -131,21 +132,21 @@ impl<'h> Takeover<'h> {
     }
 
     /// Returns whether the removal of Consul would delete this path.
-    fn is_of_consul(&self, path: &Path) -> bool {
-        self.host.service.has_in_directories(path)
+    fn is_consul_path(&self, path: &Path) -> bool {
+        self.host.service.owns_path(path)
             && path.is_absolute()
-            && !path.starts_with(COPIES)
+            && !path.starts_with(COPIES_DIR)
             && file::parent(path).exists()
     }
 
     /// Names what this text needs of Consul.
     fn add_uses(&mut self, what: &str, text: &str) {
         if calls_consul(text) {
-            self.found.remaining.insert(format!("{what} runs `consul`: keep that binary, or use konsulctl"));
+            self.dependencies.remaining.insert(format!("{what} runs `consul`: keep that binary, or use konsulctl"));
         }
         for word in words(text) {
-            if self.is_of_consul(Path::new(word)) {
-                self.found.remaining.insert(format!("{what} uses {word}: keep it, or use another path"));
+            if self.is_consul_path(Path::new(word)) {
+                self.dependencies.remaining.insert(format!("{what} uses {word}: keep it, or use another path"));
             }
         }
     }
@@ -157,14 +158,14 @@ impl<'h> Takeover<'h> {
             let path = Path::new(word);
             let script = match self.copies.get(path) {
                 Some(copy) => String::from_utf8(copy.content.clone()).ok(),
-                None => fs::metadata(path).ok().filter(|it| is_program(path, it)).and_then(|_| read_text(path)),
+                None => fs::metadata(path).ok().filter(|it| is_executable(path, it)).and_then(|_| read_text(path)),
             };
             self.add_uses(word, &script.unwrap_or_default());
         }
     }
 
     /// Plans copies of the certificates and executables that a file of Konsul names. Other files may change, so a copy would be wrong.
-    fn add_own_file(&mut self, path: &Path, user: &User) -> anyhow::Result<()> {
+    fn add_konsul_file(&mut self, path: &Path, user: &User) -> anyhow::Result<()> {
         let Some(text) = read_text(path) else { return Ok(()) };
         let is_config = path == Path::new(CONFIG);
         // A watch shows a certificate if Consul has only HTTPS.
@@ -173,13 +174,13 @@ impl<'h> Takeover<'h> {
         let mut copied = BTreeSet::new();
         for word in words(&text) {
             let source = Path::new(word);
-            let is_plain = self.is_of_consul(source) && source.components().all(|it| it != Component::ParentDir);
+            let is_plain = self.is_consul_path(source) && source.components().all(|it| it != Component::ParentDir);
             let is_wanted = |it: &Metadata| {
-                is_plain && it.is_file() && (is_config || is_identity(source) || is_program(source, it))
+                is_plain && it.is_file() && (is_config || is_identity(source) || is_executable(source, it))
             };
             let Some(about) = fs::metadata(source).ok().filter(is_wanted) else { continue };
             let Some(content) = read_as(user, source) else { continue };
-            let target = format!("{COPIES}{word}");
+            let target = format!("{COPIES_DIR}{word}");
             let gid = user.gid.as_raw();
             // A file has one group, so a second user of it keeps the original, unless that is public or its own.
             if let Some(copy) = self.copies.get_mut(Path::new(&target)).filter(|copy| copy.gid != gid) {
@@ -192,12 +193,12 @@ impl<'h> Takeover<'h> {
                 }
                 continue;
             }
-            self.found.taken_over.insert(format!("{word}: copied to {target}; renew or change it there"));
-            let mode = if is_program(source, &about) { 0o750 } else { 0o640 };
+            self.dependencies.taken_over.insert(format!("{word}: copied to {target}; renew or change it there"));
+            let mode = if is_executable(source, &about) { 0o750 } else { 0o640 };
             self.copies.insert(target.into(), NewFile { content, uid: 0, gid, mode });
             copied.insert(word);
         }
-        let edited = redirected(&text, &copied);
+        let edited = redirect_paths(&text, &copied);
         self.add_command(&path.display().to_string(), &edited);
         if edited != text {
             let about = fs::metadata(path).with_context(|| format!("read {}", path.display()))?;
@@ -212,17 +213,17 @@ impl<'h> Takeover<'h> {
         let text = read_text(&path).unwrap_or_default();
         let Some(uid) = setting(&text, "User").find_map(|id| id.parse::<u32>().ok()) else { return Ok(()) };
         let Some(user) = User::from_uid(uid.into())? else {
-            self.found
+            self.dependencies
                 .remaining
                 .insert(format!("{unit} runs as the deleted user {uid}: name another in {}", path.display()));
             return Ok(());
         };
-        self.add_own_file(&path, &user)?;
+        self.add_konsul_file(&path, &user)?;
         let instance = unit.trim_start_matches("konsul-watch@").trim_end_matches(".service");
-        self.add_own_file(Path::new(&format!("/etc/konsul/watch-{instance}.conf")), &user)?;
+        self.add_konsul_file(Path::new(&format!("/etc/konsul/watch-{instance}.conf")), &user)?;
         if !user.uid.is_root() {
             let name = &user.name;
-            self.found.taken_over.insert(format!(
+            self.dependencies.taken_over.insert(format!(
                 "{unit} runs as {name}: the new user {WATCH_USER} has the same id. Name it in rules of sudo, and delete \
                  the old one with `userdel --force {name}`"
             ));
@@ -246,12 +247,14 @@ impl<'h> Takeover<'h> {
                 let names_consul = |key: &&str| setting(&text, key).any(|other| other == consul);
                 let key = ["Requires", "BindsTo", "Requisite", "Wants", "After"].into_iter().find(names_consul);
                 let line = |key| format!("{key}={consul} of {unit}: that name stays, and waits for Konsul");
-                self.found.taken_over.extend(key.map(line));
+                self.dependencies.taken_over.extend(key.map(line));
                 if key.is_some() || dir.starts_with("/etc") {
                     self.add_command(unit, &text);
                 }
                 if setting(&text, "User").any(|user| user == "consul") {
-                    self.found.remaining.insert(format!("{unit} runs as consul: keep that user, or name another"));
+                    self.dependencies
+                        .remaining
+                        .insert(format!("{unit} runs as consul: keep that user, or name another"));
                 }
             }
         }
@@ -262,7 +265,7 @@ impl<'h> Takeover<'h> {
         if let Some(user) = &self.watch_user {
             add_watch_user(user).await?;
         }
-        let restart_due = system::own(RESTART_DUE);
+        let restart_due = system::state_path(RESTART_MARKER);
         if !self.edits.is_empty() {
             system::save(&restart_due, "", Readers::Root)?;
         }
@@ -303,13 +306,13 @@ mod tests {
     #[test]
     fn only_whole_paths_are_redirected_and_only_once() {
         let paths = BTreeSet::from(["/c/a"]);
-        let once = redirected(r#"["/c/a", "sh \"/c/a\"; /c/a.old /x/c/a"]"#, &paths);
-        assert_eq!(once, format!(r#"["{COPIES}/c/a", "sh \"{COPIES}/c/a\"; /c/a.old /x/c/a"]"#));
-        assert_eq!(redirected(&once, &paths), once);
+        let once = redirect_paths(r#"["/c/a", "sh \"/c/a\"; /c/a.old /x/c/a"]"#, &paths);
+        assert_eq!(once, format!(r#"["{COPIES_DIR}/c/a", "sh \"{COPIES_DIR}/c/a\"; /c/a.old /x/c/a"]"#));
+        assert_eq!(redirect_paths(&once, &paths), once);
     }
 
     #[test]
-    fn a_call_of_consul_differs_from_its_name() {
+    fn a_mention_of_consul_is_not_a_call() {
         for text in ["a=$(consul kv get b)", "[\n\"/usr/bin/consul\",\n\"members\"]"] {
             assert!(calls_consul(text), "{text}");
         }

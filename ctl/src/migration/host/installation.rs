@@ -28,7 +28,7 @@ use std::{
     time::Duration,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The service of Consul.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,17 +66,17 @@ pub(crate) struct Installation {
 
 /// Returns a client for the admin socket of Konsul, which is the same before and after the switch.
 pub(crate) fn konsul() -> Client {
-    Client::new(vec![Server::Unix(ADMIN_SOCKET.into())], TIMEOUT)
+    Client::new(vec![Server::Unix(ADMIN_SOCKET.into())], REQUEST_TIMEOUT)
 }
 
 /// Returns a client that sends this token, and not that of the environment.
 pub(super) fn client(port: Port, target: Target, token: HeaderValue) -> Client {
-    Client::new(vec![port.server(target)], TIMEOUT).by(Some(token))
+    Client::new(vec![port.server(target)], REQUEST_TIMEOUT).with_token(Some(token))
 }
 
 /// Returns a client that only talks to the agent in this unit. While Consul is down, any user can open its port to collect tokens.
 pub(super) fn guarded_client(unit: String, port: Port, target: Target, token: HeaderValue) -> Client {
-    client(port, target, token).guarded(Arc::new(move || match process::listens(&unit, port.at(target)) {
+    client(port, target, token).guarded(Arc::new(move || match process::listens(&unit, port.address_of(target)) {
         Ok(true) => Ok(()),
         Ok(false) => Err(format!("{unit} does not listen there")),
         Err(error) => Err(format!("{error:#}")),
@@ -85,20 +85,22 @@ pub(super) fn guarded_client(unit: String, port: Port, target: Target, token: He
 
 impl Service {
     /// Returns whether this path is in a directory that is removed with Consul.
-    pub(super) fn has_in_directories(&self, path: &Path) -> bool {
+    pub(super) fn owns_path(&self, path: &Path) -> bool {
         path.starts_with(&self.data_dir)
-            || configuration::dirs(&self.arguments).iter().any(|dir| path.starts_with(self.working_dir.join(dir)))
+            || configuration::config_dirs(&self.arguments)
+                .iter()
+                .any(|dir| path.starts_with(self.working_dir.join(dir)))
             || file::parent(path).iter().any(|name| name == "consul" || name == "consul.d")
     }
 
     pub(super) fn configuration(&self) -> Vec<Document> {
-        configuration::of_agent(&self.arguments, Path::new("/"), &self.working_dir)
+        configuration::read_agent(&self.arguments, Path::new("/"), &self.working_dir)
     }
 }
 
 impl Installation {
     pub(crate) fn path() -> PathBuf {
-        system::own("installation.json")
+        system::state_path("installation.json")
     }
 
     pub(crate) fn load() -> anyhow::Result<Self> {
@@ -106,7 +108,7 @@ impl Installation {
         match fs::read(&path) {
             Ok(bytes) => {
                 let host: Self = serde_json::from_slice(&bytes).with_context(|| format!("read {}", path.display()))?;
-                tls::only_to_own_host(host.identity.clone());
+                tls::set_local_only(host.identity.clone());
                 Ok(host)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -144,7 +146,7 @@ impl Installation {
     /// Returns whether Consul has started on this host. It knows a leader before its access control works.
     pub(crate) async fn has_started(&self, target: Target) -> bool {
         let consul = self.consul(target, HeaderValue::from_static(""));
-        let consul = consul.with(consul.servers().to_vec(), Duration::from_secs(1));
+        let consul = consul.with_servers(consul.servers().to_vec(), Duration::from_secs(1));
         let has_leader = consul.get::<String>("/v1/status/leader").await.is_ok_and(|leader| !leader.is_empty());
         let knows_tokens = async {
             let own = consul.get::<Value>("/v1/acl/token/self").await;
@@ -163,8 +165,9 @@ mod tests {
         let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         other.set_nonblocking(true).unwrap();
         let port = Port { protocol: Protocol::Http, address: other.local_addr().unwrap() };
-        let client = guarded_client("consul.service".to_owned(), port, Target::Owner, HeaderValue::from_static("s"));
-        for client in [client.again(), client] {
+        let client =
+            guarded_client("consul.service".to_owned(), port, Target::PortOwner, HeaderValue::from_static("s"));
+        for client in [client.recreate(), client] {
             let error = client.get::<Value>("/v1/status/leader").await.unwrap_err();
             assert!(error.to_string().contains("does not listen there"), "{error}");
         }

@@ -13,7 +13,7 @@ use super::{
         registrations::Copier,
         reregistration,
         service_files::{self, ServiceFiles},
-        way_back,
+        write_back,
     },
     setup::Setup,
     substitute, units,
@@ -21,9 +21,9 @@ use super::{
 use crate::{
     client::{ApiRequest, Client},
     migration::{
-        consul::raft::Raft,
+        consul::raft::RaftStatus,
         loss::{LossKind, Losses},
-        record::{Dependencies, Ending, State, Step},
+        record::{Dependencies, FinishPhase, State, Step},
         seam::{Effect, HostEffects, Marker, RelayAction, Target, Task},
     },
 };
@@ -42,7 +42,7 @@ pub(crate) struct LiveHost<'h> {
     files: ServiceFiles,
     probe: Option<Probe>,
     /// The configuration of Consul from which the setup was last derived, and whether that differed from the installed one.
-    derived: Option<(String, bool)>,
+    last_setup_check: Option<(String, bool)>,
 }
 
 impl<'h> LiveHost<'h> {
@@ -54,7 +54,7 @@ impl<'h> LiveHost<'h> {
             copier: Copier::default(),
             files: ServiceFiles::default(),
             probe: None,
-            derived: None,
+            last_setup_check: None,
         })
     }
 
@@ -72,9 +72,9 @@ impl<'h> LiveHost<'h> {
     async fn snapshot_consul(&self, state: &State) -> anyhow::Result<()> {
         if self.host.is_server {
             let consul = self.host.consul(Target::ConsulAside, state.token(self.konsul).await?).stale();
-            Raft::settled(async || Raft::of(&consul).await).await?;
+            RaftStatus::wait_until_applied(async || RaftStatus::read(&consul).await).await?;
             // The server has stored it when the response begins.
-            consul.ask(&ApiRequest::get("/v1/snapshot").patient(SNAPSHOT_TIMEOUT)).await?;
+            consul.send_ok(&ApiRequest::get("/v1/snapshot").extend_timeout(SNAPSHOT_TIMEOUT)).await?;
         }
         Ok(())
     }
@@ -90,7 +90,7 @@ impl<'h> LiveHost<'h> {
         let setup = Box::pin(Setup::derive()).await?;
         ensure!(setup.reaches_servers, "Consul reaches none of its servers");
         let has_changed = setup.installation != *self.host;
-        self.derived = Some((fingerprint, has_changed));
+        self.last_setup_check = Some((fingerprint, has_changed));
         Ok(has_changed)
     }
 }
@@ -117,7 +117,7 @@ impl HostEffects for LiveHost<'_> {
             }
             Effect::Systemd(action) => self.host.systemd(action).await?,
             Effect::Relay(RelayAction::Open) => self.relay.open(&self.host.ports)?,
-            Effect::Relay(RelayAction::Pass(target)) => self.relay.pass(target),
+            Effect::Relay(RelayAction::Forward(target)) => self.relay.forward_to(target),
             Effect::Relay(RelayAction::Pause) => self.relay.pause(),
             Effect::Relay(RelayAction::Freeze) => self.relay.freeze(),
             Effect::Relay(RelayAction::CloseStreams) => self.relay.close_streams().await,
@@ -146,50 +146,50 @@ impl HostEffects for LiveHost<'_> {
             }
             Task::CopyRegistrationsToConsul => {
                 let consul = self.consul(Target::ConsulAside, state).await?;
-                losses.add(LossKind::Catalog, way_back::copy_to_consul(host, konsul, &consul).await?);
+                losses.add(LossKind::Catalog, write_back::copy_to_consul(host, konsul, &consul).await?);
             }
             Task::WriteInitialStatus => {
                 let is_aside = state.step.pauses_clients() || state.step == Step::StartingConsul;
                 initial_status::write(host, konsul, is_aside).await?;
             }
-            Task::ForecastWayBack => {
-                losses.add(LossKind::Catalog, way_back::forecast(host, konsul).await?);
+            Task::ForecastWriteBack => {
+                losses.add(LossKind::Catalog, write_back::forecast(host, konsul).await?);
                 losses.add(LossKind::Catalog, initial_status::forecast(host, konsul).await?);
             }
             Task::RemoveInitialStatus => initial_status::remove(host).await?,
             Task::StartSubstitute => {
-                service_files::adopt(host)?;
+                service_files::adopt_legacy_file(host)?;
                 substitute::start(host).await?;
             }
             Task::StopSubstitute => substitute::stop(host).await?,
             Task::RemoveMigration => removal::remove_service(host).await?,
             Task::SnapshotConsul => self.snapshot_consul(state).await?,
-            Task::RepeatReports => reregistration::repeat_reports(host).await?,
-            Task::RepeatTags => {
-                reregistration::repeat_tags(host, konsul, &self.consul(Target::Owner, state).await?).await?
+            Task::ResendTtlReports => reregistration::resend_ttl_reports(host).await?,
+            Task::RestoreTags => {
+                reregistration::restore_tags(host, konsul, &self.consul(Target::PortOwner, state).await?).await?
             }
         }
         Ok(losses)
     }
 
-    async fn finish(&mut self, ending: Ending) -> anyhow::Result<Dependencies> {
+    async fn finish(&mut self, ending: FinishPhase) -> anyhow::Result<Dependencies> {
         let takeover = Takeover::plan(self.host, self.konsul).await?;
-        if ending == Ending::Decided {
+        if ending == FinishPhase::Decided {
             if self.host.is_server {
                 removal::revoke_join_tokens(self.konsul).await?;
                 removal::delete_tokens(self.konsul).await?;
             }
             takeover.apply().await?;
         }
-        Ok(takeover.found)
+        Ok(takeover.dependencies)
     }
 
     async fn has_consul_started(&mut self, target: Target) -> anyhow::Result<bool> {
         let has_started = self.host.has_started(target).await;
         if has_started {
-            initial_status::complete(self.host, target).await?;
+            initial_status::complete_start(self.host, target).await?;
         } else {
-            initial_status::give_up_if_late(self.host).await?;
+            initial_status::fall_back_if_late(self.host).await?;
         }
         Ok(has_started)
     }
@@ -205,7 +205,7 @@ impl HostEffects for LiveHost<'_> {
     }
 
     async fn is_outdated(&mut self) -> anyhow::Result<bool> {
-        match &self.derived {
+        match &self.last_setup_check {
             Some((fingerprint, has_changed)) if *fingerprint == self.fingerprint() => Ok(*has_changed),
             Some(_) | None => self.has_setup_changed().await,
         }

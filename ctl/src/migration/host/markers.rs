@@ -4,15 +4,15 @@ use super::{
     installation::Installation,
     ports::Protocol,
     services::initial_status,
-    system::{Readers, command_line, own, remove, save},
+    system::{Readers, command_line, remove, save, state_path},
 };
 use crate::migration::seam::Marker;
 use anyhow::Context as _;
 use std::{fs, path::PathBuf};
 
 /// While this file exists, systemd does not start Consul. It contains the number of the attempt that created it.
-const BLOCK: &str = "consul-is-replaced";
-const NOTE: &str = "# By `konsulctl migrate`.\n";
+const BLOCK_FILE: &str = "consul-is-replaced";
+const FILE_HEADER: &str = "# By `konsulctl migrate`.\n";
 
 fn drop_in(root: &str, unit: &str, order: u8) -> PathBuf {
     PathBuf::from(format!("{root}/systemd/system/{unit}.d/{order}-konsul-migrate.conf"))
@@ -32,17 +32,17 @@ fn restart_content(is_aside: bool) -> &'static str {
 
 /// Returns the attempt that has blocked Consul; `None`: it may run.
 pub(crate) fn blocked_by() -> anyhow::Result<Option<u64>> {
-    let path = own(BLOCK);
+    let path = state_path(BLOCK_FILE);
     let attempt = path.exists().then(|| anyhow::Ok(fs::read_to_string(&path)?.trim().parse()?));
     attempt.transpose().with_context(|| format!("read {}", path.display()))
 }
 
 pub(super) fn block_consul(attempt: u64) -> anyhow::Result<()> {
-    save(&own(BLOCK), format!("{attempt}\n"), Readers::Root)
+    save(&state_path(BLOCK_FILE), format!("{attempt}\n"), Readers::Root)
 }
 
 pub(super) fn unblock_consul() -> anyhow::Result<()> {
-    remove(&own(BLOCK))
+    remove(&state_path(BLOCK_FILE))
 }
 
 pub(crate) fn is_konsul_aside() -> bool {
@@ -56,26 +56,28 @@ impl Installation {
             Marker::ConsulStaysKilled => drop_in("/run", &self.service.unit, 55),
             Marker::ConsulAside => drop_in("/run", &self.service.unit, 60),
             Marker::KonsulAside => konsul_drop_in(),
-            Marker::UnitsChanged => own("units-changed"),
-            Marker::KonsulServes => own("konsul-serves"),
-            Marker::ConsulStarts => own("consul-starts"),
-            Marker::KonsulRestarts { .. } => own("konsul-restarts"),
-            Marker::HandedOver => own("registrations-are-in-konsul"),
-            Marker::ConsulLacksReports => own("consul-lacks-reports"),
-            Marker::ConsulLacksTags => own("consul-lacks-tags"),
+            Marker::UnitsChanged => state_path("units-changed"),
+            Marker::KonsulServes => state_path("konsul-serves"),
+            Marker::ConsulStarting => state_path("consul-starts"),
+            Marker::KonsulRestarting { .. } => state_path("konsul-restarts"),
+            Marker::HandedOver => state_path("registrations-are-in-konsul"),
+            Marker::ConsulLacksReports => state_path("consul-lacks-reports"),
+            Marker::ConsulLacksTags => state_path("consul-lacks-tags"),
         }
     }
 
     pub(super) fn has_marker(&self, marker: Marker) -> bool {
         let path = self.marker_path(marker);
-        let Marker::KonsulRestarts { is_aside } = marker else { return path.exists() };
+        let Marker::KonsulRestarting { is_aside } = marker else { return path.exists() };
         fs::read_to_string(path).is_ok_and(|content| content == restart_content(is_aside))
     }
 
     pub(super) fn set_marker(&self, marker: Marker) -> anyhow::Result<()> {
         let content = match marker {
-            Marker::ConsulGuarded => format!("{NOTE}[Unit]\nConditionPathExists=!{}\n", own(BLOCK).display()),
-            Marker::ConsulStaysKilled => format!("{NOTE}[Service]\nRestartPreventExitStatus=SIGKILL\n"),
+            Marker::ConsulGuarded => {
+                format!("{FILE_HEADER}[Unit]\nConditionPathExists=!{}\n", state_path(BLOCK_FILE).display())
+            }
+            Marker::ConsulStaysKilled => format!("{FILE_HEADER}[Service]\nRestartPreventExitStatus=SIGKILL\n"),
             Marker::ConsulAside => {
                 // A newer server refuses to start if this file is older than `server_rejoin_age_max`. That guards against a single
                 // outdated server, but here all have paused together. Consul creates the file again.
@@ -86,7 +88,7 @@ impl Installation {
                 self.move_sockets_aside()?;
                 self.konsul_aside_settings()
             }
-            Marker::KonsulRestarts { is_aside } => restart_content(is_aside).to_owned(),
+            Marker::KonsulRestarting { is_aside } => restart_content(is_aside).to_owned(),
             _without_content => String::new(),
         };
         save(&self.marker_path(marker), content, Readers::All)
@@ -114,7 +116,11 @@ impl Installation {
             let address = protocol.konsul_aside();
             let datagram =
                 if protocol == Protocol::Dns { format!("ListenDatagram={address}\n") } else { String::new() };
-            save(&path, format!("{NOTE}[Socket]\nListenStream=\nListenStream={address}\n{datagram}"), Readers::All)?;
+            save(
+                &path,
+                format!("{FILE_HEADER}[Socket]\nListenStream=\nListenStream={address}\n{datagram}"),
+                Readers::All,
+            )?;
         }
         Ok(())
     }
@@ -122,7 +128,7 @@ impl Installation {
     /// Overrides the addresses in konsul.toml, which therefore never changes.
     fn konsul_aside_settings(&self) -> String {
         let serves = self.marker_path(Marker::KonsulServes);
-        let mut settings = format!("{NOTE}[Service]\nEnvironment=KONSULD_STANDBY_UNLESS={}\n", serves.display());
+        let mut settings = format!("{FILE_HEADER}[Service]\nEnvironment=KONSULD_STANDBY_UNLESS={}\n", serves.display());
         for protocol in self.protocols() {
             let name = protocol.name().to_uppercase();
             settings.push_str(&format!("Environment=KONSUL_{name}_LISTEN={}\n", protocol.konsul_aside()));
@@ -139,6 +145,8 @@ impl Installation {
         // By default, an election takes five times as long.
         let words = words.chain(["-hcl=performance { raft_multiplier = 1 }"]);
         let line = command_line([self.service.binary.as_str(), "agent"].into_iter().chain(words));
-        format!("{NOTE}[Unit]\nConditionPathExists=\n[Service]\nType=exec\nRestart=no\nExecStart=\nExecStart={line}\n")
+        format!(
+            "{FILE_HEADER}[Unit]\nConditionPathExists=\n[Service]\nType=exec\nRestart=no\nExecStart=\nExecStart={line}\n"
+        )
     }
 }

@@ -20,7 +20,7 @@ pub(crate) use installation::{Installation, konsul};
 pub(crate) use live::LiveHost;
 pub(crate) use markers::blocked_by;
 pub(crate) use markers::is_konsul_aside;
-pub(crate) use ports::PEER;
+pub(crate) use ports::PEER_PORT;
 pub(crate) use services::service_files::serve_reloads;
 pub(crate) use setup::{CONFIG, Setup, find_api};
 pub(super) use substitute::has_substitute;

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::net::{Ipv4Addr, SocketAddr};
 
 /// The port on which hosts reach the servers of Konsul. It stays, so that no later step has to change it.
-pub(crate) const PEER: u16 = 18300;
+pub(crate) const PEER_PORT: u16 = 18300;
 
 /// A protocol for clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ impl Protocol {
         }
     }
 
-    fn usual_port(self) -> u16 {
+    fn standard_port(self) -> u16 {
         match self {
             Self::Http => 8500,
             Self::Https => 8501,
@@ -38,15 +38,15 @@ impl Protocol {
 
     /// Returns the port that Consul opens unless it is configured otherwise.
     pub(super) fn default_port(self) -> Option<u16> {
-        (self != Self::Https).then(|| self.usual_port())
+        (self != Self::Https).then(|| self.standard_port())
     }
 
     pub(super) fn konsul_aside(self) -> SocketAddr {
-        (Ipv4Addr::LOCALHOST, 10_000 + self.usual_port()).into()
+        (Ipv4Addr::LOCALHOST, 10_000 + self.standard_port()).into()
     }
 
     pub(super) fn consul_aside(self) -> u16 {
-        20_000 + self.usual_port()
+        20_000 + self.standard_port()
     }
 }
 
@@ -59,17 +59,17 @@ pub(crate) struct Port {
 
 impl Port {
     /// Returns the address to connect to.
-    pub(super) fn at(self, target: Target) -> SocketAddr {
+    pub(super) fn address_of(self, target: Target) -> SocketAddr {
         let ip = if self.address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { self.address.ip() };
         match target {
             Target::KonsulAside => self.protocol.konsul_aside(),
             Target::ConsulAside => SocketAddr::new(ip, self.protocol.consul_aside()),
-            Target::Owner => SocketAddr::new(ip, self.address.port()),
+            Target::PortOwner => SocketAddr::new(ip, self.address.port()),
         }
     }
 
     pub(super) fn server(self, target: Target) -> Server {
-        let address = self.at(target);
+        let address = self.address_of(target);
         Server::Tcp { host: address.ip().to_string(), port: address.port(), tls: self.protocol == Protocol::Https }
     }
 }

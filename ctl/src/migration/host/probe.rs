@@ -45,7 +45,7 @@ impl Probe {
         let port = *ports.iter().find(|port| port.protocol != Protocol::Dns)?;
         let (observations, observed) = watch::channel(Observation::default());
         let probing = async move {
-            let system = client(port, Target::Owner, HeaderValue::from_static("anonymous"));
+            let system = client(port, Target::PortOwner, HeaderValue::from_static("anonymous"));
             loop {
                 if system.get::<IgnoredAny>(REQUEST).await.is_ok() {
                     observations.send_modify(|seen| {

@@ -24,10 +24,10 @@ use tokio::{
 
 const BACKLOG: u32 = 4096;
 /// The time that a system may need to open its port after a start.
-const START: Duration = Duration::from_secs(30);
-const RETRY: Duration = Duration::from_millis(20);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Resolvers do not wait longer.
-const QUERY: Duration = Duration::from_secs(5);
+const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Queries over UDP that wait at one port. Further ones stay in the kernel's buffer.
 const QUERIES_MAX: usize = 4096;
 
@@ -37,7 +37,7 @@ struct Routes {
     http: Option<Target>,
     dns: Option<Target>,
     /// Counts how often all connections were ended.
-    cuts: u64,
+    disconnects: u64,
 }
 
 pub(super) struct Relay {
@@ -59,9 +59,9 @@ impl Relay {
     }
 
     /// Passes waiting and new requests on.
-    pub(super) fn pass(&self, http: Target) {
+    pub(super) fn forward_to(&self, http: Target) {
         // Konsul's checks keep running, so it answers DNS queries for as long as the relay has the ports.
-        let dns = if http == Target::Owner { Target::Owner } else { Target::KonsulAside };
+        let dns = if http == Target::PortOwner { Target::PortOwner } else { Target::KonsulAside };
         self.routes.send_modify(|routes| (routes.http, routes.dns) = (Some(http), Some(dns)));
     }
 
@@ -73,7 +73,7 @@ impl Relay {
     /// Lets new HTTP requests wait, and ends all connections that were passed on. From now on, no client gets a response.
     pub(super) fn freeze(&self) {
         self.routes.send_modify(|routes| {
-            *routes = Routes { http: None, dns: Some(Target::KonsulAside), cuts: routes.cuts + 1 }
+            *routes = Routes { http: None, dns: Some(Target::KonsulAside), disconnects: routes.disconnects + 1 }
         });
     }
 
@@ -108,7 +108,7 @@ impl Relay {
     /// Waits until all queries are answered, after `close`. Consul cannot open a port that another socket has.
     pub(super) async fn drained(&mut self) {
         while self.sockets.iter().any(|socket| socket.strong_count() > 0) {
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
         self.sockets.clear();
     }
@@ -138,7 +138,7 @@ async fn route(port: Port, routes: &mut watch::Receiver<Routes>) -> io::Result<(
     loop {
         let now = *routes.borrow_and_update();
         if let Some(target) = if port.protocol == Protocol::Dns { now.dns } else { now.http } {
-            return Ok((port.at(target), now.cuts));
+            return Ok((port.address_of(target), now.disconnects));
         }
         routes.changed().await.map_err(io::Error::other)?;
     }
@@ -149,14 +149,14 @@ async fn accept(listener: TcpListener, port: Port, routes: watch::Receiver<Route
     loop {
         match listener.accept().await {
             // A failure ends the connection, which its client notices.
-            Ok((client, _)) => drop(tokio::spawn(pass_stream(client, port, routes.clone()))),
+            Ok((client, _)) => drop(tokio::spawn(forward_stream(client, port, routes.clone()))),
             // For example, there are too many open files.
-            Err(_) => sleep(RETRY).await,
+            Err(_) => sleep(RETRY_DELAY).await,
         }
     }
 }
 
-async fn pass_stream(mut client: TcpStream, port: Port, mut routes: watch::Receiver<Routes>) -> io::Result<()> {
+async fn forward_stream(mut client: TcpStream, port: Port, mut routes: watch::Receiver<Routes>) -> io::Result<()> {
     // Both systems give clients on the loopback address a special treatment, so the others must not seem to be there.
     let source = Some(client.local_addr()?.ip().to_canonical()).filter(|ip| !ip.is_loopback());
     let mut first_failure = None;
@@ -164,8 +164,10 @@ async fn pass_stream(mut client: TcpStream, port: Port, mut routes: watch::Recei
         let (address, cuts) = route(port, &mut routes).await?;
         match connect(address, source).await {
             Ok(server) => break (server, cuts),
-            Err(error) if first_failure.get_or_insert_with(Instant::now).elapsed() > START => return Err(error),
-            Err(_) => sleep(RETRY).await,
+            Err(error) if first_failure.get_or_insert_with(Instant::now).elapsed() > START_TIMEOUT => {
+                return Err(error);
+            }
+            Err(_) => sleep(RETRY_DELAY).await,
         }
     };
     client.set_nodelay(true)?;
@@ -173,7 +175,7 @@ async fn pass_stream(mut client: TcpStream, port: Port, mut routes: watch::Recei
     tokio::select! {
         // No response may pass after a cut.
         biased;
-        _ = routes.wait_for(|routes| routes.cuts != cuts) => Ok(()),
+        _ = routes.wait_for(|routes| routes.disconnects != cuts) => Ok(()),
         copied = copy_bidirectional(&mut client, &mut server) => copied.map(drop),
     }
 }
@@ -194,12 +196,12 @@ async fn receive(socket: Arc<UdpSocket>, port: Port, routes: watch::Receiver<Rou
         let Ok((length, client)) = socket.recv_from(&mut buffer).await else { continue };
         let (socket, query, mut routes) = (Arc::clone(&socket), buffer[..length].to_vec(), routes.clone());
         // After a failure, the resolver repeats its query.
-        drop(tokio::spawn(timeout(QUERY, async move {
+        drop(tokio::spawn(timeout(DNS_TIMEOUT, async move {
             let _slot = slot;
             loop {
                 let (address, _) = route(port, &mut routes).await?;
                 tokio::select! {
-                    Ok(answer) = ask(address, &query) => return socket.send_to(&answer, client).await,
+                    Ok(reply) = forward_query(address, &query) => return socket.send_to(&reply, client).await,
                     // The system that was asked may have stopped.
                     _ = routes.changed() => {}
                 }
@@ -208,12 +210,12 @@ async fn receive(socket: Arc<UdpSocket>, port: Port, routes: watch::Receiver<Rou
     }
 }
 
-async fn ask(address: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+async fn forward_query(address: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(address).await?;
     socket.send(query).await?;
-    let mut answer = Vec::with_capacity(usize::from(u16::MAX));
-    socket.recv_buf(&mut answer).await?;
-    Ok(answer)
+    let mut reply = Vec::with_capacity(usize::from(u16::MAX));
+    socket.recv_buf(&mut reply).await?;
+    Ok(reply)
 }

@@ -29,7 +29,7 @@ use std::{
 
 pub(crate) const SERVICE: &str = "konsul-migrate.service";
 /// Has an empty file for each join token that `prepare` has created on this server.
-const JOIN_TOKENS: &str = "join-tokens";
+const JOIN_TOKENS_DIR: &str = "join-tokens";
 const ORIGINAL_CONFIG: &str = "/etc/konsul/konsul.toml.before-migrate";
 const DERIVED_CONFIG_HEAD: &[u8] = b"# `konsulctl migrate prepare`";
 /// The files that `prepare` derives from Consul's configuration.
@@ -44,11 +44,11 @@ const DROP_INS: [&str; 2] =
     ["/run/systemd/system/*.d/*-konsul-migrate.conf", "/etc/systemd/system/*.d/*-konsul-migrate.conf"];
 
 pub(crate) fn record_join_token(id: &str) -> anyhow::Result<()> {
-    system::save(&system::own(JOIN_TOKENS).join(id), "", Readers::Root)
+    system::save(&system::state_path(JOIN_TOKENS_DIR).join(id), "", Readers::Root)
 }
 
 pub(super) async fn revoke_join_tokens(konsul: &Client) -> anyhow::Result<()> {
-    let own = system::own(JOIN_TOKENS);
+    let own = system::state_path(JOIN_TOKENS_DIR);
     let all: Vec<JoinTokenInfo> = if own.exists() { konsul.get("/v1/cluster/join-token").await? } else { Vec::new() };
     for token in all.iter().filter(|it| it.state == JoinTokenState::Valid && own.join(&it.id).exists()) {
         konsul.json::<Value>(&ApiRequest::delete(format!("/v1/cluster/join-token/{}", token.id))).await?;
@@ -61,18 +61,18 @@ pub(super) async fn delete_tokens(konsul: &Client) -> anyhow::Result<()> {
     let hosts = record::reports(konsul).await?.into_keys();
     let own: Vec<String> =
         hosts.map(|name| rollback_token_description(&name)).chain([TOKEN_DESCRIPTION.into()]).collect();
-    delete_described(&own, konsul).await
+    delete_by_description(&own, konsul).await
 }
 
 pub(crate) async fn delete_tokens_of_removed_hosts(konsul: &Client) -> anyhow::Result<()> {
     let hosts = record::reports(konsul).await?.into_keys();
-    let joined = record::joined(konsul).await?;
+    let joined = record::joined_hosts(konsul).await?;
     let own: Vec<String> =
         hosts.filter(|name| !joined.contains(name)).map(|name| rollback_token_description(&name)).collect();
-    if own.is_empty() { Ok(()) } else { delete_described(&own, konsul).await }
+    if own.is_empty() { Ok(()) } else { delete_by_description(&own, konsul).await }
 }
 
-async fn delete_described(own: &[String], konsul: &Client) -> anyhow::Result<()> {
+async fn delete_by_description(own: &[String], konsul: &Client) -> anyhow::Result<()> {
     for (list, kind, id) in [("tokens", "token", "AccessorID"), ("policies", "policy", "ID")] {
         let all: Vec<Value> = match konsul.get(format!("/v1/acl/{list}")).await {
             // Access control is off.
@@ -80,14 +80,14 @@ async fn delete_described(own: &[String], konsul: &Client) -> anyhow::Result<()>
             all => all?,
         };
         for object in all.iter().filter(|object| own.iter().any(|it| it == text(object, "Description"))) {
-            konsul.ask(&ApiRequest::delete(format!("/v1/acl/{kind}/{}", text(object, id)))).await?;
+            konsul.send_ok(&ApiRequest::delete(format!("/v1/acl/{kind}/{}", text(object, id)))).await?;
         }
     }
     Ok(())
 }
 
 /// Keeps the configuration that `prepare` replaces. A repeated `prepare` leaves the original for `cancel`.
-pub(crate) fn keep_configuration(content: &[u8]) -> anyhow::Result<()> {
+pub(crate) fn back_up_config(content: &[u8]) -> anyhow::Result<()> {
     let previous = format!("{CONFIG}.previous");
     let path = if content.starts_with(DERIVED_CONFIG_HEAD) { &previous } else { ORIGINAL_CONFIG };
     system::save(Path::new(path), content, Readers::All)
@@ -100,7 +100,7 @@ fn remove_tree(path: &Path) -> anyhow::Result<()> {
     fs::remove_dir_all(path).with_context(|| format!("remove {}", path.display()))
 }
 
-fn matching(patterns: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
+fn matching_paths(patterns: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
     let found = patterns.iter().map(|pattern| glob::glob(pattern)).collect::<Result<Vec<_>, _>>()?;
     Ok(found.into_iter().flatten().collect::<Result<_, _>>()?)
 }
@@ -111,13 +111,13 @@ pub(super) async fn remove_service(host: &Installation) -> anyhow::Result<()> {
     system::remove(Path::new(service_files::SOCKET))?;
     // First, because the service must not start with a part of its files.
     system::remove(&Installation::path())?;
-    remove_tree(&system::own(""))?;
+    remove_tree(&system::state_path(""))?;
     systemctl(&["disable", "--now", "--no-block", SERVICE]).await
 }
 
 /// Returns whether the move has stopped Consul on this host, and not started it again.
 pub(crate) fn is_consul_stopped() -> anyhow::Result<bool> {
-    Ok(blocked_by()?.is_some() || Installation::load().is_ok_and(|host| host.has_marker(Marker::ConsulStarts)))
+    Ok(blocked_by()?.is_some() || Installation::load().is_ok_and(|host| host.has_marker(Marker::ConsulStarting)))
 }
 
 /// Returns what `cancel` deletes, in that order. The drop-ins come late, because they prove that Konsul's data is only a copy.
@@ -127,12 +127,12 @@ pub(crate) fn prepared_files() -> anyhow::Result<Vec<PathBuf>> {
         paths.extend(entries("/var/lib/konsul")?.into_iter().filter(|path| !path.ends_with("lost+found")));
         // Older backups are those of another cluster.
         let created = |path: &Path| fs::symlink_metadata(path).and_then(|it| it.created()).ok();
-        let began = created(&system::own(""));
+        let began = created(&system::state_path(""));
         let backups = entries("/var/lib/konsul-backup")?.into_iter();
         paths.extend(backups.filter(|path| began.is_some() && created(path) >= began));
     }
-    paths.extend(matching(&DERIVED_FILES)?);
-    paths.extend(matching(&DROP_INS)?);
+    paths.extend(matching_paths(&DERIVED_FILES)?);
+    paths.extend(matching_paths(&DROP_INS)?);
     Ok(paths)
 }
 
@@ -150,7 +150,7 @@ pub(crate) async fn undo_preparation() -> anyhow::Result<()> {
         system::save(Path::new(CONFIG), original.unwrap_or_default(), Readers::All)?;
         system::remove(Path::new(ORIGINAL_CONFIG))?;
     }
-    let drop_ins = matching(&DROP_INS)?;
+    let drop_ins = matching_paths(&DROP_INS)?;
     prepared_files()?.iter().try_for_each(|path| remove_tree(path))?;
     for path in drop_ins {
         // This fails if the operator has other drop-ins there.
@@ -158,5 +158,5 @@ pub(crate) async fn undo_preparation() -> anyhow::Result<()> {
     }
     system::remove(Path::new(service_files::SOCKET))?;
     systemctl(&["daemon-reload"]).await?;
-    remove_tree(&system::own(""))
+    remove_tree(&system::state_path(""))
 }

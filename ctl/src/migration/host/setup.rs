@@ -2,7 +2,7 @@
 
 use super::{
     config::{
-        konsul_toml::{Config, DEFAULT_TOKEN, Facts, RUNNING},
+        konsul_toml::{Config, DEFAULT_TOKEN, RUNTIME_ORIGIN, RuntimeSettings},
         self_signed,
         unit_environment::{self, Variables},
         validation,
@@ -20,9 +20,9 @@ use crate::{
     json,
     migration::{
         consul::{
-            configuration::{self, Document, is_on, of_tls},
+            behavior,
+            configuration::{self, Document, is_on, tls_setting},
             definitions::Watch,
-            effects,
             finding::{self, Finding, Verdict},
             process::{self, Process},
             settings,
@@ -88,25 +88,25 @@ impl Setup {
     pub(crate) async fn derive() -> anyhow::Result<Self> {
         let setup = Box::pin(Self::examine()).await?;
         let stops: Vec<_> =
-            setup.findings.iter().filter(|it| it.verdict == Verdict::Stops).map(Finding::line).collect();
+            setup.findings.iter().filter(|it| it.verdict == Verdict::Fatal).map(Finding::line).collect();
         if stops.is_empty() { Ok(setup) } else { Err(unmet(stops.join("\n"))) }
     }
 
     /// Returns the setup even if one of its findings stops the move, so that `plan` can show all of them.
     pub(crate) async fn examine() -> anyhow::Result<Self> {
-        let process = only_agent()?;
+        let process = find_single_agent()?;
         let service = service(&process).await?;
         let documents = service.configuration();
         let listeners = process.listeners()?;
         let ports = ports(&documents, &listeners);
-        let api = api(&ports).ok_or_else(|| unmet("Consul has no TCP port for HTTP or HTTPS"))?;
+        let api = api_port(&ports).ok_or_else(|| unmet("Consul has no TCP port for HTTP or HTTPS"))?;
         let identity = identity(&documents, &service.working_dir);
-        tls::only_to_own_host(identity.clone());
-        let consul = guarded_client(service.unit.clone(), api, Target::Owner, HeaderValue::from_static(""));
+        tls::set_local_only(identity.clone());
+        let consul = guarded_client(service.unit.clone(), api, Target::PortOwner, HeaderValue::from_static(""));
         let confirmed = Membership::read(&consul, &documents).await?;
         let reaches_servers = confirmed.is_some();
         let Membership { datacenter, default_secret, dns_token } =
-            confirmed.unwrap_or_else(|| Membership::configured(&documents));
+            confirmed.unwrap_or_else(|| Membership::from_config(&documents));
         let mut draft = SetupDraft {
             documents: &documents,
             service: &service,
@@ -116,22 +116,22 @@ impl Setup {
         };
         draft.findings.extend(unit_environment::forecast(&process, &service.unit, &documents).await?);
         let name = configuration::text(&documents, "node_name").map_or_else(server::host_name, |it| it.0.to_owned());
-        let is_server = effects::is_server(&documents);
-        let peer = if is_server { Some(peer(&documents, &listeners, &consul).await?) } else { None };
-        let mut config = Config::of(&documents)?;
-        config.set_facts(&Facts { name: &name, datacenter: &datacenter, ports: &ports, peer });
+        let is_server = behavior::is_server(&documents);
+        let peer = if is_server { Some(peer_addresses(&documents, &listeners, &consul).await?) } else { None };
+        let mut config = Config::derive(&documents)?;
+        config.set_runtime(&RuntimeSettings { name: &name, datacenter: &datacenter, ports: &ports, peer });
         let certificates = certificate_keys(&documents, &ports).await?;
         draft.configure(config, &certificates, default_secret).await?;
         let verifies = certificates.contains(&CLIENT_CA);
         let watches =
-            draft.watches(api, identity.as_ref().filter(|_| verifies), &unit_environment::variables(&process)?);
+            draft.add_watches(api, identity.as_ref().filter(|_| verifies), &unit_environment::variables(&process)?);
         let SetupDraft { mut files, findings, .. } = draft;
         let losses = finding::losses(&findings);
         let mut checksum = Checksum::default();
         files.iter().try_for_each(|file| checksum.write_all(&file.content))?;
         let checksum = checksum.into_hex();
         // These are random, so they are no part of the checksum.
-        if effects::lacks_certificate(&documents) {
+        if behavior::lacks_certificate(&documents) {
             for (path, content, readers) in self_signed::missing_files(&name, &datacenter, &ports)? {
                 files.push(File { path: path.into(), content: content.into(), readers });
             }
@@ -147,14 +147,15 @@ impl Membership {
     async fn read(consul: &Client, documents: &[Document]) -> anyhow::Result<Option<Self>> {
         let has_failed = |error: &anyhow::Error| error.downcast_ref().and_then(ClientError::status) == Some(500);
         let datacenter = match Datacenters::read(consul).await {
-            Err(error) if has_failed(&error) && !effects::is_server(documents) => return Ok(None),
+            Err(error) if has_failed(&error) && !behavior::is_server(documents) => return Ok(None),
             datacenters => datacenters?.own,
         };
         let default = default_token(consul).await?;
         let default_secret = default.as_ref().map(|token| json::text(token, "SecretID").to_owned());
         let of_dns = match configuration::text(documents, "acl.tokens.dns") {
-            Some((secret, origin)) if effects::has_access_control(documents) => {
-                let token = consul.again().by(Some(secret.parse()?)).get::<Value>("/v1/acl/token/self").await;
+            Some((secret, origin)) if behavior::has_access_control(documents) => {
+                let token =
+                    consul.recreate().with_token(Some(secret.parse()?)).get::<Value>("/v1/acl/token/self").await;
                 Some(token.map_err(|error| unmet(format!("look up the token for DNS in {origin}: {error}")))?)
             }
             Some(_) | None => default,
@@ -163,12 +164,12 @@ impl Membership {
         Ok(Some(Self { datacenter, default_secret, dns_token }))
     }
 
-    fn configured(documents: &[Document]) -> Self {
+    fn from_config(documents: &[Document]) -> Self {
         let text = |name| configuration::text(documents, name).map(|(text, _)| text);
         let secret = text("acl.tokens.default").or_else(|| text("acl_token"));
         Self {
             datacenter: text("datacenter").unwrap_or("dc1").to_lowercase(),
-            default_secret: secret.filter(|_| effects::has_access_control(documents)).map(str::to_owned),
+            default_secret: secret.filter(|_| behavior::has_access_control(documents)).map(str::to_owned),
             dns_token: None,
         }
     }
@@ -180,9 +181,11 @@ async fn certificate_keys(documents: &[Document], ports: &[Port]) -> anyhow::Res
     let mut keys = Vec::new();
     if let Some(https) = ports.iter().find(|port| port.protocol == Protocol::Https) {
         keys.extend([("key_file", "https.key_file"), ("cert_file", "https.cert_file")]);
-        let verifies = match effects::verifies_clients(documents) {
+        let verifies = match behavior::verifies_clients(documents) {
             Some(verifies) => verifies,
-            None => tls::needs_certificate(https.at(Target::Owner)).await.context("connect to Consul by HTTPS")?,
+            None => tls::needs_certificate(https.address_of(Target::PortOwner))
+                .await
+                .context("connect to Consul by HTTPS")?,
         };
         keys.extend(verifies.then_some(CLIENT_CA));
     }
@@ -194,11 +197,11 @@ async fn certificate_keys(documents: &[Document], ports: &[Port]) -> anyhow::Res
 }
 
 /// Returns the path for a copy of the file that this setting of Consul names.
-fn copy_of(setting: &str) -> PathBuf {
+fn copy_path(setting: &str) -> PathBuf {
     format!("/etc/konsul/tls/consul-{}.pem", setting.trim_end_matches("_file")).into()
 }
 
-fn only_agent() -> anyhow::Result<Process> {
+fn find_single_agent() -> anyhow::Result<Process> {
     let mut agents = process::agents()?;
     match (agents.pop(), agents.is_empty()) {
         (Some(agent), true) => Ok(agent),
@@ -214,9 +217,9 @@ async fn service(process: &Process) -> anyhow::Result<Service> {
     let mut service = Service {
         is_enabled: system::systemctl(&["is-enabled", &unit]).await.is_ok(),
         unit,
-        binary: process.link("exe")?.display().to_string(),
+        binary: process.read_link("exe")?.display().to_string(),
         arguments: process.arguments.clone(),
-        working_dir: process.link("cwd")?,
+        working_dir: process.read_link("cwd")?,
         data_dir: PathBuf::new(),
     };
     let documents = service.configuration();
@@ -240,25 +243,25 @@ fn ports(documents: &[Document], listeners: &BTreeSet<SocketAddr>) -> Vec<Port> 
     Protocol::ALL.into_iter().flat_map(of).collect()
 }
 
-fn api(ports: &[Port]) -> Option<Port> {
+fn api_port(ports: &[Port]) -> Option<Port> {
     ports.iter().copied().find(|port| port.protocol != Protocol::Dns)
 }
 
 /// Returns the agent's own certificate, which it also accepts from a client.
 fn identity(documents: &[Document], working_dir: &Path) -> Option<Identity> {
-    let path = |name| of_tls(documents, name).map(|(path, _)| working_dir.join(path));
+    let path = |name| tls_setting(documents, name).map(|(path, _)| working_dir.join(path));
     Some(Identity { cert: path("cert_file")?, key: path("key_file")? })
 }
 
 /// Returns the address of this agent. Only root and its own user can find it.
 pub(crate) fn find_api(process: &Process, documents: &[Document]) -> Option<(Server, SocketAddr)> {
-    let api = api(&ports(documents, &process.listeners().ok()?))?;
-    tls::only_to_own_host(identity(documents, &process.dir.join("cwd")));
-    Some((api.server(Target::Owner), api.at(Target::Owner)))
+    let api = api_port(&ports(documents, &process.listeners().ok()?))?;
+    tls::set_local_only(identity(documents, &process.dir.join("cwd")));
+    Some((api.server(Target::PortOwner), api.address_of(Target::PortOwner)))
 }
 
 /// Returns the address on which a server listens for the others, and the one that they connect to.
-async fn peer(
+async fn peer_addresses(
     documents: &[Document],
     listeners: &BTreeSet<SocketAddr>,
     consul: &Client,
@@ -286,19 +289,19 @@ impl SetupDraft<'_> {
     ) -> anyhow::Result<()> {
         let mut checked = config.clone();
         for (name, key) in certificates {
-            let Some((path, origin)) = of_tls(self.documents, name) else { continue };
+            let Some((path, origin)) = tls_setting(self.documents, name) else { continue };
             let path = self.service.working_dir.join(path);
             checked.set(key, path.display().to_string(), origin);
-            config.set(key, self.readable(&path, name)?.display().to_string(), &format!("{name} in {origin}"));
+            config.set(key, self.ensure_readable(&path, name)?.display().to_string(), &format!("{name} in {origin}"));
         }
         self.findings.extend(validation::refusal(checked, self.documents).await?);
-        if effects::lacks_certificate(self.documents) {
+        if behavior::lacks_certificate(self.documents) {
             for (key, path) in self_signed::SETTINGS {
                 config.set(key, path, "`migrate prepare`, because Consul has it in no file");
             }
         }
         if let Some(secret) = default_secret {
-            config.set("http.default_token_file", DEFAULT_TOKEN, RUNNING);
+            config.set("http.default_token_file", DEFAULT_TOKEN, RUNTIME_ORIGIN);
             self.add(DEFAULT_TOKEN, secret, Readers::Konsul);
         }
         self.add(CONFIG, config.text(), Readers::All);
@@ -306,7 +309,7 @@ impl SetupDraft<'_> {
     }
 
     /// Returns the path if Konsul may read it, and otherwise that of a copy.
-    fn readable(&mut self, path: &Path, name: &str) -> anyhow::Result<PathBuf> {
+    fn ensure_readable(&mut self, path: &Path, name: &str) -> anyhow::Result<PathBuf> {
         let may_read = |(uid, gid): (u32, u32)| {
             let ids = [format!("--reuid={uid}"), format!("--regid={gid}")];
             let test = Command::new("setpriv").args(ids).args(["--init-groups", "test", "-r"]).arg(path).output();
@@ -314,17 +317,18 @@ impl SetupDraft<'_> {
         };
         let Some(konsul) = User::from_name("konsul").context("look up the user konsul")? else {
             let why = "the user konsul, who has to read it, does not exist; install the package";
-            self.findings.push(Verdict::NotExamined.on(path.display().to_string(), why));
+            self.findings.push(Verdict::NotExamined.finding(path.display().to_string(), why));
             return Ok(path.to_owned());
         };
         // The sandbox of the service hides these directories.
         let is_hidden = ["/home", "/root", "/tmp", "/var/tmp"].iter().any(|dir| path.starts_with(dir));
         // A renewed certificate would not match the copy of its key, and Konsul would no longer start.
-        let follows_key = name == "cert_file" && self.files.iter().any(|file| file.path == copy_of("key_file"));
+        let follows_key = name == "cert_file" && self.files.iter().any(|file| file.path == copy_path("key_file"));
         if !is_hidden && !follows_key && may_read((konsul.uid.as_raw(), konsul.gid.as_raw()))? {
-            if self.service.has_in_directories(path) {
-                self.findings
-                    .push(Verdict::UntilFinish.on(path.display().to_string(), "Konsul reads it in Consul's directory"));
+            if self.service.owns_path(path) {
+                self.findings.push(
+                    Verdict::UntilFinish.finding(path.display().to_string(), "Konsul reads it in Consul's directory"),
+                );
             }
             return Ok(path.to_owned());
         }
@@ -332,30 +336,30 @@ impl SetupDraft<'_> {
         if !may_read(self.owner)? {
             return Err(unmet(format!("let the user konsul read {}, which {name} names", path.display())));
         }
-        let copy = copy_of(name);
+        let copy = copy_path(name);
         self.add(&copy, file::read_regular(path).with_context(|| format!("read {}", path.display()))?, Readers::Konsul);
         let [path, shown] = [path, &copy].map(Path::display);
         let unreadable = if follows_key { "its key" } else { "it" };
         let why = format!("the user konsul cannot read {unreadable}, and uses the copy {shown}");
-        self.findings.push(Verdict::StaysBehind(LossKind::Renewals).on(format!("renewals of {path}"), why));
+        self.findings.push(Verdict::StaysBehind(LossKind::Renewals).finding(format!("renewals of {path}"), why));
         Ok(copy)
     }
 
     /// Adds the settings of a unit for each watch, whose handler runs as the user of Consul. Returns the names of the units.
-    fn watches(&mut self, api: Port, identity: Option<&Identity>, variables: &Variables) -> Vec<String> {
+    fn add_watches(&mut self, api: Port, identity: Option<&Identity>, variables: &Variables) -> Vec<String> {
         let (uid, gid) = self.owner;
         let mut units = Vec::new();
         for watch in configuration::values(self.documents, "watches").into_iter().flat_map(|(it, _)| it.objects()) {
-            let Ok(Watch { mut arguments, request }) = Watch::of(watch) else { continue };
+            let Ok(Watch { mut arguments, curl_config }) = Watch::convert(watch) else { continue };
             let name = format!("consul-{}", units.len() + 1);
-            if let Some(request) = request {
+            if let Some(curl_config) = curl_config {
                 let path = format!("/etc/konsul/watch-{name}.curl");
-                self.add(&path, request, Readers::User(uid));
+                self.add(&path, curl_config, Readers::User(uid));
                 arguments.push(path);
             }
             let token = hcl::scalar(watch, "token").unwrap_or_default();
             let mut variables = variables.clone();
-            variables.insert("KONSUL_HTTP_ADDR".to_owned(), api.server(Target::Owner).to_string());
+            variables.insert("KONSUL_HTTP_ADDR".to_owned(), api.server(Target::PortOwner).to_string());
             variables.insert("KONSUL_HTTP_TOKEN".to_owned(), token.to_owned());
             if api.protocol == Protocol::Https {
                 use_https(&mut variables, &mut arguments, identity);

@@ -2,7 +2,7 @@
 
 use crate::{
     exit::unmet,
-    file::{self, WholeFile},
+    file::{self, AtomicFile},
 };
 use anyhow::{Context as _, ensure};
 use nix::unistd::Group;
@@ -23,7 +23,7 @@ pub(crate) enum Readers {
 }
 
 /// Returns the path of a file that describes the move on this host.
-pub(crate) fn own(name: &str) -> PathBuf {
+pub(crate) fn state_path(name: &str) -> PathBuf {
     Path::new("/var/lib/konsul-migrate").join(name)
 }
 
@@ -40,7 +40,7 @@ pub(super) fn create_dir(dir: &Path) -> anyhow::Result<()> {
 /// Replaces a file durably, and creates its directory.
 pub(crate) fn save(path: &Path, content: impl AsRef<[u8]>, readers: Readers) -> anyhow::Result<()> {
     create_dir(file::parent(path))?;
-    let mut whole = WholeFile::create(path.to_owned())?;
+    let mut whole = AtomicFile::create(path.to_owned())?;
     whole.write(content.as_ref())?;
     let (mode, user, group) = match readers {
         Readers::Root => (0o600, None, None),

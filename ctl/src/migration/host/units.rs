@@ -29,11 +29,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(super) async fn may_restart_konsul() -> bool {
     let server = format!("unix://{ADMIN_SOCKET}");
     system::run("konsulctl", &["--server", &server, "cluster", "can-restart", "--hand-over"]).await.is_ok()
-        || take_turn_of_two(&installation::konsul()).await
+        || may_restart_one_of_two(&installation::konsul()).await
 }
 
 /// A cluster of two voters can spare neither. They restart in turn while both are healthy, and requests wait, as with a single one.
-async fn take_turn_of_two(konsul: &Client) -> bool {
+async fn may_restart_one_of_two(konsul: &Client) -> bool {
     let Ok(health) = konsul.get::<AutopilotHealth>("/v1/operator/autopilot/health").await else { return false };
     let voters = health.servers.iter().flatten().filter(|server| server.voter);
     voters.map(|server| server.healthy).eq([true; 2])
@@ -59,7 +59,7 @@ impl Installation {
         let binary = &self.service.binary;
         ensure!(Path::new(binary).exists(), "{binary} no longer exists; install Consul again");
         for port in &self.ports {
-            let address = port.at(target);
+            let address = port.address_of(target);
             let step = || format!("the move needs the address {address}; `ss -lntup` shows the process that has it");
             let datagrams = (port.protocol == Protocol::Dns).then(|| UdpSocket::bind(address).map(drop));
             let errors = [TcpListener::bind(address).err(), datagrams.and_then(Result::err)];

@@ -2,7 +2,7 @@
 
 use super::coordinator::Coordinator;
 use crate::migration::{
-    consul::raft::Raft,
+    consul::raft::RaftStatus,
     record::Step,
     seam::{ClusterCopy as _, ClusterEffects, Target},
 };
@@ -23,29 +23,30 @@ const CONSUL_START_TIMEOUT: Duration = Duration::from_secs(90);
 pub(super) async fn switch(mut coordinator: Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
     let cluster = coordinator.cluster;
     let mut copy = cluster.copy_to_konsul(coordinator.state.clone(), coordinator.hosts.clone()).await?;
-    let reports = coordinator.confirmed(READY_TIMEOUT).await?;
-    let copied_index = cluster.raft(Target::Owner, &coordinator.state).await?.applied_index;
+    let reports = coordinator.wait_for_hosts(READY_TIMEOUT).await?;
+    let copied_index = cluster.raft_status(Target::PortOwner, &coordinator.state).await?.applied_index;
     coordinator.update(|state| state.copied_index = copied_index).await?;
     coordinator.losses.merge(&Box::pin(copy.check(&reports)).await?);
     let began = Instant::now();
     coordinator.losses.merge(&Box::pin(copy.first_pass()).await?);
     let first_pass = began.elapsed();
-    let reports = coordinator.take(Step::Comparing, COMPARISON_TIMEOUT).await?;
-    coordinator.note_losses_of(&reports);
+    let reports = coordinator.run_step(Step::Comparing, COMPARISON_TIMEOUT).await?;
+    coordinator.record_losses(&reports);
     coordinator.refuse_losses().await?;
 
     let began = Instant::now();
     freeze_consul(&mut coordinator).await?;
     let state = &coordinator.state;
-    let frozen = if state.has_one_server { Target::ConsulAside } else { Target::Owner };
-    let before = Raft::settled(async || cluster.raft(frozen, state).await).await?;
-    coordinator.losses.merge(&limited(first_pass, Box::pin(copy.last_pass())).await?);
+    let frozen = if state.has_one_server { Target::ConsulAside } else { Target::PortOwner };
+    let before = RaftStatus::wait_until_applied(async || cluster.raft_status(frozen, state).await).await?;
+    coordinator.losses.merge(&limit_last_pass(first_pass, Box::pin(copy.last_pass())).await?);
     // A single server keeps its majority, so it may expire a session. No client can see that.
-    let is_unchanged = state.has_one_server || cluster.raft(frozen, state).await?.applied_index == before.applied_index;
+    let is_unchanged =
+        state.has_one_server || cluster.raft_status(frozen, state).await?.applied_index == before.applied_index;
     ensure!(is_unchanged, "Consul has changed during the last copy; does one of its servers still run?");
     copy.conclude().await?;
-    let reports = coordinator.take(Step::EndingLeader, STEP_TIMEOUT).await?;
-    coordinator.note_losses_of(&reports);
+    let reports = coordinator.run_step(Step::EndingLeader, STEP_TIMEOUT).await?;
+    coordinator.record_losses(&reports);
     coordinator.refuse_losses().await?;
     coordinator.commit(Step::Switched, began.elapsed()).await
 }
@@ -53,22 +54,22 @@ pub(super) async fn switch(mut coordinator: Coordinator<'_, impl ClusterEffects>
 /// Keeps Consul from accepting writes, while the server of this host can still be read.
 async fn freeze_consul(coordinator: &mut Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
     let cluster = coordinator.cluster;
-    let raft = cluster.raft(Target::Owner, &coordinator.state).await?;
+    let raft = cluster.raft_status(Target::PortOwner, &coordinator.state).await?;
     ensure!(raft.is_leader, "Consul has elected another leader meanwhile; repeat the command");
-    let reports = coordinator.take(Step::EndingServers, STEP_TIMEOUT).await?;
+    let reports = coordinator.run_step(Step::EndingServers, STEP_TIMEOUT).await?;
     // A follower with another term may have followed another leader, whose writes this server lacks.
     let mut followers = reports.iter().filter(|(name, report)| report.is_server && *name != cluster.own_name());
     let is_same_term = followers.all(|(_, report)| report.term == Some(raft.term));
     ensure!(is_same_term, "Consul has begun an election meanwhile; repeat the command");
-    coordinator.take(Step::EndingClients, STEP_TIMEOUT).await.map(drop)
+    coordinator.run_step(Step::EndingClients, STEP_TIMEOUT).await.map(drop)
 }
 
 /// Gives the clients back to Consul. Both systems run aside meanwhile, and the relays decide which one gets requests.
 pub(super) async fn back(mut coordinator: Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
     let cluster = coordinator.cluster;
     let mut copy = cluster.copy_to_consul(coordinator.state.clone(), coordinator.hosts.clone()).await?;
-    let reports = coordinator.confirmed(CONSUL_START_TIMEOUT).await?;
-    coordinator.note_losses_of(&reports);
+    let reports = coordinator.wait_for_hosts(CONSUL_START_TIMEOUT).await?;
+    coordinator.record_losses(&reports);
     coordinator.losses.merge(&Box::pin(copy.check(&reports)).await?);
     let began = Instant::now();
     coordinator.losses.merge(&Box::pin(copy.first_pass()).await?);
@@ -76,19 +77,22 @@ pub(super) async fn back(mut coordinator: Coordinator<'_, impl ClusterEffects>) 
     coordinator.refuse_losses().await?;
 
     let began = Instant::now();
-    let reports = coordinator.take(Step::Holding, STEP_TIMEOUT).await?;
-    coordinator.note_losses_of(&reports);
+    let reports = coordinator.run_step(Step::Holding, STEP_TIMEOUT).await?;
+    coordinator.record_losses(&reports);
     let last_pass = async {
         coordinator.losses.merge(&copy.last_pass().await?);
         coordinator.refuse_losses().await?;
         copy.conclude().await
     };
-    limited(first_pass, Box::pin(last_pass)).await?;
+    limit_last_pass(first_pass, Box::pin(last_pass)).await?;
     coordinator.commit(Step::Prepared, began.elapsed()).await
 }
 
 /// Limits the time of the last copy, during which clients wait.
-async fn limited<T>(first_pass: Duration, last_pass: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+async fn limit_last_pass<T>(
+    first_pass: Duration,
+    last_pass: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     let limit = 2 * (STEP_TIMEOUT + first_pass);
     timeout(limit, last_pass).await.with_context(|| format!("the last copy took more than {limit:?}"))?
 }

@@ -25,8 +25,8 @@ pub(super) async fn update(
     let end = Instant::now() + UPDATE_TIMEOUT;
     loop {
         let tried = async {
-            let mut record = cluster.record(0, Duration::ZERO).await?;
-            if record.state.attempt != attempt || !record.state.step.is_of_attempt() {
+            let mut record = cluster.read_record(0, Duration::ZERO).await?;
+            if record.state.attempt != attempt || !record.state.step.is_transient() {
                 return Ok(Some(false));
             }
             change(&mut record.state);
@@ -51,7 +51,7 @@ pub(super) struct Coordinator<'c, C> {
 
 impl<'c, C: ClusterEffects> Coordinator<'c, C> {
     pub(super) async fn new(state: &State, cluster: &'c C) -> anyhow::Result<Self> {
-        let hosts = cluster.prepared().await?.into_keys().filter(|name| !state.without.contains(name));
+        let hosts = cluster.prepared_hosts().await?.into_keys().filter(|name| !state.without.contains(name));
         Ok(Self { state: state.clone(), cluster, hosts: hosts.collect(), losses: Losses::default() })
     }
 
@@ -61,20 +61,20 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
     }
 
     /// Begins the next step, and waits until all hosts have taken it.
-    pub(super) async fn take(&mut self, step: Step, timeout: Duration) -> anyhow::Result<Reports> {
+    pub(super) async fn run_step(&mut self, step: Step, timeout: Duration) -> anyhow::Result<Reports> {
         self.update(|state| state.step = step).await?;
         self.state.step = step;
-        self.confirmed(timeout).await
+        self.wait_for_hosts(timeout).await
     }
 
     /// Waits until all hosts have taken the current step.
-    pub(super) async fn confirmed(&self, timeout: Duration) -> anyhow::Result<Reports> {
+    pub(super) async fn wait_for_hosts(&self, timeout: Duration) -> anyhow::Result<Reports> {
         let end = Instant::now() + timeout;
         loop {
             match self.cluster.reports().await {
                 Ok(mut reports) => {
                     reports.retain(|name, _| self.hosts.contains(name));
-                    let missing = self.missing(&reports)?;
+                    let missing = self.pending_hosts(&reports)?;
                     if missing.is_empty() {
                         return Ok(reports);
                     }
@@ -82,7 +82,7 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
                         Instant::now() < end,
                         "{} did not complete this step within {timeout:?}: {}. See `systemctl status konsul-migrate` there",
                         missing.join(", "),
-                        self.state.step.in_words()
+                        self.state.step.describe()
                     );
                 }
                 // The server of this host may be restarting.
@@ -94,7 +94,7 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
     }
 
     /// Returns the hosts that still work on the current step. Fails if one of them has.
-    fn missing(&self, reports: &Reports) -> anyhow::Result<Vec<&str>> {
+    fn pending_hosts(&self, reports: &Reports) -> anyhow::Result<Vec<&str>> {
         let mut missing = Vec::new();
         for name in &self.hosts {
             match reports.get(name).map(|report| report.progress_in(&self.state)) {
@@ -106,7 +106,7 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
         Ok(missing)
     }
 
-    pub(super) fn note_losses_of(&mut self, reports: &Reports) {
+    pub(super) fn record_losses(&mut self, reports: &Reports) {
         reports.iter().for_each(|(name, report)| self.losses.merge_host(name, &report.losses));
     }
 
@@ -121,7 +121,7 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
         bail!(
             "the items under {} would stay behind or differ. Correct them; if no client needs them, repeat the command with {}",
             refused.join(", "),
-            self.losses.accepting_option()
+            self.losses.accept_flag()
         )
     }
 

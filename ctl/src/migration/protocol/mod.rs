@@ -18,7 +18,7 @@ use super::{
 use std::convert::Infallible;
 
 /// Runs on each prepared host. `report` has the facts that do not depend on the step.
-pub(crate) async fn follow(
+pub(crate) async fn run_host(
     host: impl HostEffects,
     cluster: &impl ClusterEffects,
     report: Report,

@@ -16,19 +16,19 @@ pub(crate) async fn prepare(
     report: &Report,
 ) -> anyhow::Result<()> {
     if !setup.is_installed() {
-        setup.take(SetupStep::WriteFiles).await?;
+        setup.run_step(SetupStep::WriteFiles).await?;
         // The side ports have to be in force before Konsul's configuration names those of Consul.
         for effect in [Set(Marker::ConsulGuarded), Set(Marker::KonsulAside), Systemd(UnitAction::Reload)] {
             host.apply(effect).await?;
         }
-        setup.take(SetupStep::WriteConfiguration).await?;
+        setup.run_step(SetupStep::WriteConfiguration).await?;
         for action in [UnitAction::Reload, UnitAction::StopKonsul, UnitAction::EnableKonsul] {
             host.apply(Systemd(action)).await?;
         }
-        setup.take(SetupStep::RecordInstallation).await?;
+        setup.run_step(SetupStep::RecordInstallation).await?;
     }
-    setup.take(SetupStep::EnterCluster).await?;
-    setup.take(SetupStep::Begin).await?;
+    setup.run_step(SetupStep::EnterCluster).await?;
+    setup.run_step(SetupStep::Begin).await?;
     host.apply(Systemd(UnitAction::StopMigration)).await?;
     // So the host counts as prepared as soon as the command returns.
     cluster.write_report(report).await?;

@@ -5,7 +5,7 @@
 use super::units::Units as _;
 use crate::migration::{
     loss::Losses,
-    record::{Ending, Progress, Record, Report, State, Step},
+    record::{FinishPhase, Progress, Record, Report, State, Step},
     seam::{
         ClusterEffects,
         Effect::{self, Clear, Relay, Set, Systemd},
@@ -24,7 +24,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// After the switch, the requests that have waited are answered before Konsul restarts on agents, and later on servers.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 /// A server of Consul waits this long for each one before it, which may be off.
-const TURN_TIMEOUT: Duration = Duration::from_secs(15);
+const RESTART_TURN_TIMEOUT: Duration = Duration::from_secs(15);
 /// A single server waits this long for all clients. The relay serves them meanwhile.
 const CLIENTS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Consul refuses all tokens for a moment after its start. One that it still refuses after this time is gone for good.
@@ -68,8 +68,8 @@ struct Reconciler<'c, H, C> {
     host: H,
     cluster: &'c C,
     /// The state that this process has entered last, in which attempt, and when.
-    entered: Option<(DesiredState, u64)>,
-    since: Instant,
+    entered_state: Option<(DesiredState, u64)>,
+    entered_at: Instant,
     report: Report,
 }
 
@@ -78,20 +78,20 @@ pub(super) async fn run(
     cluster: &impl ClusterEffects,
     report: Report,
 ) -> anyhow::Result<Infallible> {
-    let mut reconciler = Reconciler { host, cluster, entered: None, since: Instant::now(), report };
+    let mut reconciler = Reconciler { host, cluster, entered_state: None, entered_at: Instant::now(), report };
     let mut seen = 0;
     let mut wait = WORKING_INTERVAL;
     let mut reported = None;
     loop {
         reconciler.host.complete_restart_of_konsul().await?;
-        let Some(Record { state, index }) = cluster.record(seen, wait).await.ok().filter(|it| it.index > 0) else {
+        let Some(Record { state, index }) = cluster.read_record(seen, wait).await.ok().filter(|it| it.index > 0) else {
             // Konsul restarts, or has no leader. Its own log says so.
             sleep(WORKING_INTERVAL).await;
             seen = 0;
             continue;
         };
         seen = index;
-        reconciler.report.progress = match Box::pin(reconciler.follow(&state)).await {
+        reconciler.report.progress = match Box::pin(reconciler.reconcile(&state)).await {
             Ok(true) => Progress::Done,
             Ok(false) => Progress::Working,
             Err(error) => Progress::Failed(format!("{error:#}")),
@@ -101,7 +101,7 @@ pub(super) async fn run(
             reported = Some(report.clone());
         }
         // Only after the report, because nothing can send it later.
-        if matches!(reported, Some(Report { ending: Some((Ending::Decided, _)), .. })) {
+        if matches!(reported, Some(Report { ending: Some((FinishPhase::Decided, _)), .. })) {
             reconciler.host.run(Task::RemoveMigration, &state).await?;
             return std::future::pending().await;
         }
@@ -116,7 +116,7 @@ pub(super) async fn run(
 
 impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     /// Takes the step, and then fulfils the request of `finish`. Returns whether both are complete.
-    async fn follow(&mut self, state: &State) -> anyhow::Result<bool> {
+    async fn reconcile(&mut self, state: &State) -> anyhow::Result<bool> {
         let is_done = self.converge(state).await?;
         let fulfilled = self.report.ending.as_ref().map(|(ending, _)| *ending);
         if let Some(ending) = state.ending.filter(|_| is_done && fulfilled != state.ending) {
@@ -132,20 +132,20 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         if was_done && desired != DesiredState::Consul {
             return Ok(true);
         }
-        if self.report.attempt != state.attempt && state.step.is_of_attempt() {
+        if self.report.attempt != state.attempt && state.step.is_transient() {
             self.report.pause_ms = None;
             self.host.apply(Effect::StartProbe).await?;
         }
         (self.report.attempt, self.report.step) = (state.attempt, state.step);
-        if self.entered != Some((desired, state.attempt)) {
+        if self.entered_state != Some((desired, state.attempt)) {
             self.enter(desired, state).await?;
-            (self.entered, self.since) = (Some((desired, state.attempt)), Instant::now());
+            (self.entered_state, self.entered_at) = (Some((desired, state.attempt)), Instant::now());
         }
         let is_done = self.advance(desired, state, was_done).await?;
         if is_done && desired == DesiredState::Konsul && !state.is_finished() {
-            self.try_to(Task::StartSubstitute, state, "the unit of Consul passes no reloads to Konsul").await;
+            self.run_or_warn(Task::StartSubstitute, state, "the unit of Consul passes no reloads to Konsul").await;
         }
-        if is_done && !was_done && !state.step.is_of_attempt() {
+        if is_done && !was_done && !state.step.is_transient() {
             self.report.pause_ms = self.host.end_probe().await.map(millis).or(self.report.pause_ms);
         }
         Ok(is_done)
@@ -157,7 +157,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             self.host.blocked_by()?.is_none_or(|attempt| attempt <= state.attempt),
             "the cluster was restored to a state before the switch; Consul stays off, because its data may be outdated"
         );
-        let was_frozen = self.entered.take() == Some((DesiredState::Frozen, state.attempt));
+        let was_frozen = self.entered_state.take() == Some((DesiredState::Frozen, state.attempt));
         if desired == DesiredState::Holding {
             // First, so that clients wait and are not refused.
             self.host.apply(Relay(RelayAction::Freeze)).await?;
@@ -169,7 +169,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         if is_serving && !self.host.has(Marker::HandedOver) {
             // This host has missed the steps before, or has restarted since.
             if !was_frozen {
-                self.try_to(Task::CopyServiceFiles, state, "the services in Consul's files need a reload").await;
+                self.run_or_warn(Task::CopyServiceFiles, state, "the services in Consul's files need a reload").await;
                 self.host.set_drop_in(Marker::ConsulStaysKilled, true).await?;
                 self.freeze(state).await?;
             }
@@ -179,12 +179,12 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         match desired {
             DesiredState::Consul if self.host.has(Marker::ConsulAside) => {
                 self.host.relay_to(Target::ConsulAside).await?;
-                self.try_to(Task::SnapshotConsul, state, "Consul restarts without a new snapshot").await;
+                self.run_or_warn(Task::SnapshotConsul, state, "Consul restarts without a new snapshot").await;
             }
             DesiredState::Consul => {}
             DesiredState::Frozen | DesiredState::FrozenAside => {
                 if state.step == Step::EndingServers {
-                    self.report.term = Some(self.cluster.raft(Target::Owner, state).await?.term);
+                    self.report.term = Some(self.cluster.raft_status(Target::PortOwner, state).await?.term);
                 }
                 self.freeze(state).await?;
                 if desired == DesiredState::FrozenAside {
@@ -193,7 +193,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             }
             DesiredState::Konsul => self.take_over(state).await?,
             DesiredState::Returning => {
-                self.report_losses(&[Task::ForecastWayBack], state).await?;
+                self.report_losses(&[Task::ForecastWriteBack], state).await?;
                 self.start_consul_aside(state).await?;
             }
             DesiredState::Holding => self.host.apply(Relay(RelayAction::Open)).await?,
@@ -205,12 +205,12 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     async fn advance(&mut self, desired: DesiredState, state: &State, was_done: bool) -> anyhow::Result<bool> {
         let is_konsul_aside = self.host.has(Marker::KonsulAside);
         Ok(match desired {
-            DesiredState::Consul => self.restore_consul(state).await? && self.keep_up(state, was_done).await?,
+            DesiredState::Consul => self.restore_consul(state).await? && self.sync_from_consul(state, was_done).await?,
             DesiredState::Frozen => true,
             DesiredState::FrozenAside => self.host.has_consul_started(Target::ConsulAside).await?,
             DesiredState::Konsul => {
                 let delay = if self.report.is_server { 2 * RESTART_DELAY } else { RESTART_DELAY };
-                !is_konsul_aside || (self.since.elapsed() > delay && self.move_konsul(false, state).await?)
+                !is_konsul_aside || (self.entered_at.elapsed() > delay && self.move_konsul(false, state).await?)
             }
             DesiredState::Returning => {
                 if !is_konsul_aside && !self.move_konsul(true, state).await? {
@@ -231,14 +231,14 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     }
 
     /// Runs a task whose failure must not keep Consul from starting.
-    async fn try_to(&mut self, task: Task, state: &State, otherwise: &str) {
+    async fn run_or_warn(&mut self, task: Task, state: &State, otherwise: &str) {
         if let Err(error) = self.host.run(task, state).await {
             self.cluster.warn(&format!("{otherwise}: {error:#}"));
         }
     }
 
-    async fn keep_health(&mut self, state: &State) {
-        self.try_to(Task::WriteInitialStatus, state, "the checks of Consul begin as critical").await;
+    async fn preserve_check_status(&mut self, state: &State) {
+        self.run_or_warn(Task::WriteInitialStatus, state, "the checks of Consul begin as critical").await;
     }
 
     async fn report_losses(&mut self, tasks: &[Task], state: &State) -> anyhow::Result<()> {
@@ -254,7 +254,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     async fn start_consul_aside(&mut self, state: &State) -> anyhow::Result<()> {
         if !self.host.has(Marker::ConsulAside) {
             self.host.run(Task::CheckStartAside(Target::ConsulAside), state).await?;
-            self.keep_health(state).await;
+            self.preserve_check_status(state).await;
         }
         self.host.set_drop_in(Marker::ConsulAside, true).await?;
         self.host.apply(Systemd(UnitAction::StartConsul)).await
@@ -296,18 +296,20 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     /// Gives Consul its ports again. Returns whether it has them.
     async fn restore_consul(&mut self, state: &State) -> anyhow::Result<bool> {
         if self.host.blocked_by()?.is_some() {
-            if !self.is_turn(state).await? {
+            if !self.may_restart_consul(state).await? {
                 return Ok(false);
             }
             self.host.apply_all(&[Systemd(UnitAction::StopWatches), Relay(RelayAction::Freeze)]).await?;
             self.host.end_consul(state.attempt).await?;
-            self.keep_health(state).await;
+            self.preserve_check_status(state).await;
             if self.host.has(Marker::HandedOver) {
                 self.host.apply_all(&[Set(Marker::ConsulLacksTags), Clear(Marker::HandedOver)]).await?;
             }
-            self.host.apply_all(&[Set(Marker::ConsulLacksReports), Set(Marker::ConsulStarts)]).await?;
+            self.host.apply_all(&[Set(Marker::ConsulLacksReports), Set(Marker::ConsulStarting)]).await?;
             self.host
-                .apply_all(&[RelayAction::Close, RelayAction::Drain, RelayAction::Pass(Target::Owner)].map(Relay))
+                .apply_all(
+                    &[RelayAction::Close, RelayAction::Drain, RelayAction::Forward(Target::PortOwner)].map(Relay),
+                )
                 .await?;
             self.host.apply(Effect::UnblockConsul).await?;
             self.report.term = None;
@@ -320,21 +322,22 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     ///
     /// A single server waits for its clients. After its restart it knows only the members that run, and deregisters the others with their
     /// services and sessions.
-    async fn is_turn(&self, state: &State) -> anyhow::Result<bool> {
+    async fn may_restart_consul(&self, state: &State) -> anyhow::Result<bool> {
         if !self.report.is_server || !self.host.has(Marker::ConsulAside) {
             return Ok(true);
         }
-        let reports = self.cluster.prepared().await?;
+        let reports = self.cluster.prepared_hosts().await?;
         let own = self.cluster.own_name();
         let before =
             reports.iter().filter(|(name, it)| if it.is_server { name.as_str() < own } else { state.has_one_server });
         let before: Vec<&Progress> = before.map(|(_, report)| report.progress_in(state)).collect();
-        let timeout = if state.has_one_server { CLIENTS_TIMEOUT } else { TURN_TIMEOUT * u32::try_from(before.len())? };
-        Ok(before.iter().all(|progress| **progress == Progress::Done) || self.since.elapsed() > timeout)
+        let timeout =
+            if state.has_one_server { CLIENTS_TIMEOUT } else { RESTART_TURN_TIMEOUT * u32::try_from(before.len())? };
+        Ok(before.iter().all(|progress| **progress == Progress::Done) || self.entered_at.elapsed() > timeout)
     }
 
     /// Copies what has changed in the running Consul. Returns whether Consul works.
-    async fn keep_up(&mut self, state: &State, was_done: bool) -> anyhow::Result<bool> {
+    async fn sync_from_consul(&mut self, state: &State, was_done: bool) -> anyhow::Result<bool> {
         let step = state.step_of(self.cluster.own_name());
         if step.pauses_clients() {
             return Ok(true);
@@ -344,14 +347,14 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             return self.host.run(Task::CopyRegistrationsToKonsul, state).await.map(|_losses| true);
         }
         self.host.set_drop_in(Marker::ConsulStaysKilled, step == Step::Comparing).await?;
-        if !was_done && !self.host.has_consul_started(Target::Owner).await? {
+        if !was_done && !self.host.has_consul_started(Target::PortOwner).await? {
             return Ok(false);
         }
         for (marker, task) in
-            [(Marker::ConsulLacksReports, Task::RepeatReports), (Marker::ConsulLacksTags, Task::RepeatTags)]
+            [(Marker::ConsulLacksReports, Task::ResendTtlReports), (Marker::ConsulLacksTags, Task::RestoreTags)]
         {
             if self.host.has(marker) {
-                if self.since.elapsed() < TOKEN_TIMEOUT {
+                if self.entered_at.elapsed() < TOKEN_TIMEOUT {
                     self.host.run(task, state).await?;
                 }
                 self.host.apply(Clear(marker)).await?;
@@ -377,7 +380,7 @@ mod tests {
     use DesiredState::{Consul, Frozen, FrozenAside, Konsul};
 
     #[test]
-    fn consul_loses_its_majority_before_its_clients_end_and_its_leader_ends_last() {
+    fn consul_stops_on_followers_then_on_clients_then_on_the_leader() {
         for (step, has_one_server, expected) in [
             (Step::Copying, false, [Consul, Consul, Consul, Consul]),
             (Step::EndingServers, false, [Consul, Frozen, Consul, Consul]),

@@ -12,9 +12,9 @@ use anyhow::anyhow;
 use std::{convert::Infallible, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// The coordinator rewrites the state this often, and counts as lost if it has not for `SILENCE_MAX`.
+/// The coordinator rewrites the state this often, and counts as lost if it has not for `HEARTBEAT_TIMEOUT`.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -23,7 +23,7 @@ pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
     let mut since = Instant::now();
     let mut wait = HEARTBEAT_INTERVAL;
     loop {
-        let Some(mut record) = cluster.record(seen, wait).await.ok().filter(|it| it.index > 0) else {
+        let Some(mut record) = cluster.read_record(seen, wait).await.ok().filter(|it| it.index > 0) else {
             sleep(RETRY_DELAY).await;
             wait = RETRY_DELAY;
             continue;
@@ -33,15 +33,18 @@ pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
         }
         let state = &mut record.state;
         let is_coordinator = state.coordinator == cluster.own_name();
-        wait = if state.step.is_of_attempt() { HEARTBEAT_INTERVAL } else { IDLE_INTERVAL };
-        if state.step.is_of_attempt() && is_coordinator {
+        wait = if state.step.is_transient() { HEARTBEAT_INTERVAL } else { IDLE_INTERVAL };
+        if state.step.is_transient() && is_coordinator {
             if let Err(error) = Box::pin(coordinate(state, cluster)).await {
                 cluster.warn(&format!("the attempt has failed: {error:#}"));
                 // If this fails too, the next round ends the attempt.
                 update(state.attempt, cluster, |state| fail(state, format!("{error:#}"))).await.ok();
             }
-        } else if state.step.is_of_attempt() && since.elapsed() > SILENCE_MAX {
-            fail(state, format!("{}, which coordinated it, has not responded for {SILENCE_MAX:?}", state.coordinator));
+        } else if state.step.is_transient() && since.elapsed() > HEARTBEAT_TIMEOUT {
+            fail(
+                state,
+                format!("{}, which coordinated it, has not responded for {HEARTBEAT_TIMEOUT:?}", state.coordinator),
+            );
             cluster.write_record(&record).await.ok();
         } else if state.step == Step::Switched && state.accessor.is_some() && !state.is_finished() {
             // Konsul may be restarting. The next round repeats this.
@@ -50,7 +53,7 @@ pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
             tokio::select! {
                 biased;
                 // The copy must not outlast this step.
-                () = changed(seen, cluster) => wait = RETRY_DELAY,
+                () = wait_for_change(seen, cluster) => wait = RETRY_DELAY,
                 // Consul may be restarting. The next round repeats this.
                 _failed = Box::pin(cluster.follow_access_control(state)) => {}
             }
@@ -59,12 +62,12 @@ pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
 }
 
 /// Returns when the state has another index, or cannot be read.
-async fn changed(seen: u64, cluster: &impl ClusterEffects) {
-    while cluster.record(seen, IDLE_INTERVAL).await.is_ok_and(|record| record.index == seen) {}
+async fn wait_for_change(seen: u64, cluster: &impl ClusterEffects) {
+    while cluster.read_record(seen, IDLE_INTERVAL).await.is_ok_and(|record| record.index == seen) {}
 }
 
 fn fail(state: &mut State, why: String) {
-    (state.step, state.failure) = (state.step.origin(), Some(why));
+    (state.step, state.failure) = (state.step.rollback_step(), Some(why));
 }
 
 async fn coordinate(state: &State, cluster: &impl ClusterEffects) -> anyhow::Result<()> {
@@ -77,13 +80,13 @@ async fn coordinate(state: &State, cluster: &impl ClusterEffects) -> anyhow::Res
     };
     tokio::select! {
         biased;
-        () = heartbeats(state.attempt, cluster) => Ok(()),
+        () = send_heartbeats(state.attempt, cluster) => Ok(()),
         done = work => done,
     }
 }
 
 /// Returns when the attempt is over.
-async fn heartbeats(attempt: u64, cluster: &impl ClusterEffects) {
+async fn send_heartbeats(attempt: u64, cluster: &impl ClusterEffects) {
     loop {
         sleep(HEARTBEAT_INTERVAL).await;
         if let Ok(false) = update(attempt, cluster, |_| {}).await {

@@ -31,27 +31,28 @@ pub(super) trait Units: HostEffects {
 
     /// Gives the relay the ports, and lets it pass requests on.
     async fn relay_to(&mut self, target: Target) -> anyhow::Result<()> {
-        self.apply_all(&[Relay(RelayAction::Pass(target)), Relay(RelayAction::Open)]).await
+        self.apply_all(&[Relay(RelayAction::Forward(target)), Relay(RelayAction::Open)]).await
     }
 
     /// Restarts Konsul on its side ports or on its own. Requests wait meanwhile.
     async fn restart_konsul(&mut self, is_aside: bool) -> anyhow::Result<()> {
-        use RelayAction::{Close, CloseStreams, Open, Pass, Pause};
-        self.apply(Set(Marker::KonsulRestarts { is_aside })).await?;
+        use RelayAction::{Close, CloseStreams, Forward, Open, Pause};
+        self.apply(Set(Marker::KonsulRestarting { is_aside })).await?;
         self.set(Marker::KonsulAside, is_aside).await?;
         self.apply_all(&[Systemd(UnitAction::Reload), Relay(Pause), Systemd(UnitAction::StopKonsul)]).await?;
         let open_sockets = Systemd(UnitAction::OpenKonsulSockets);
         if is_aside {
-            self.apply_all(&[Relay(Open), open_sockets, Relay(Pass(Target::KonsulAside))]).await?;
+            self.apply_all(&[Relay(Open), open_sockets, Relay(Forward(Target::KonsulAside))]).await?;
         } else {
-            self.apply_all(&[Relay(CloseStreams), open_sockets, Relay(Close), Relay(Pass(Target::Owner))]).await?;
+            self.apply_all(&[Relay(CloseStreams), open_sockets, Relay(Close), Relay(Forward(Target::PortOwner))])
+                .await?;
         }
-        self.apply_all(&[Systemd(UnitAction::StartKonsul), Clear(Marker::KonsulRestarts { is_aside })]).await
+        self.apply_all(&[Systemd(UnitAction::StartKonsul), Clear(Marker::KonsulRestarting { is_aside })]).await
     }
 
     /// Completes a restart of Konsul that was interrupted. Without Konsul, this host cannot read the state of the move.
     async fn complete_restart_of_konsul(&mut self) -> anyhow::Result<()> {
-        match [true, false].into_iter().find(|&is_aside| self.has(Marker::KonsulRestarts { is_aside })) {
+        match [true, false].into_iter().find(|&is_aside| self.has(Marker::KonsulRestarting { is_aside })) {
             Some(is_aside) => self.restart_konsul(is_aside).await,
             None => Ok(()),
         }
@@ -66,9 +67,9 @@ pub(super) trait Units: HostEffects {
 
     /// Starts the unblocked Consul, if that is still due.
     async fn complete_start_of_consul(&mut self) -> anyhow::Result<()> {
-        if self.has(Marker::ConsulStarts) {
+        if self.has(Marker::ConsulStarting) {
             self.apply_all(&[Systemd(UnitAction::StartConsul), Systemd(UnitAction::EnableConsul)]).await?;
-            self.apply(Clear(Marker::ConsulStarts)).await?;
+            self.apply(Clear(Marker::ConsulStarting)).await?;
         }
         Ok(())
     }

@@ -8,11 +8,11 @@ use rustix::fs::{Access, access};
 use std::{collections::BTreeMap, env, io, path::PathBuf};
 
 /// The file of the services for backups.
-const OF_SERVICES: &str = "/etc/credstore/aws-credentials";
+const SERVICE_CREDENTIALS: &str = "/etc/credstore/aws-credentials";
 
 /// Returns the file with the keys. That of the services comes first for their bucket, and last for others.
 fn file(variables: &Variables) -> Option<PathBuf> {
-    let of_services = Some(PathBuf::from(OF_SERVICES)).filter(|path| access(path, Access::READ_OK).is_ok());
+    let of_services = Some(PathBuf::from(SERVICE_CREDENTIALS)).filter(|path| access(path, Access::READ_OK).is_ok());
     let of_user = variables.get("HOME").map(|home| PathBuf::from(home).join(".aws/credentials"));
     let of_user = of_user.filter(|path| of_services.is_none() || (path.exists() && !variables.is_configured()));
     variables.get("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from).or(of_user).or(of_services)
@@ -27,7 +27,7 @@ fn file_of_profile() -> Option<PathBuf> {
 }
 
 /// Adds the keys of the file to the builder, unless it already has some.
-pub(super) fn added(builder: AmazonS3Builder, variables: &Variables) -> anyhow::Result<AmazonS3Builder> {
+pub(super) fn add_keys(builder: AmazonS3Builder, variables: &Variables) -> anyhow::Result<AmazonS3Builder> {
     let Some(path) =
         file_of_profile().or_else(|| file(variables).filter(|_| variables.get("AWS_ACCESS_KEY_ID").is_none()))
     else {

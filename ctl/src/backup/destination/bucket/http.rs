@@ -25,17 +25,17 @@ use std::{
 use tokio::time;
 
 /// Timeout of a connection attempt, for example to the address of instance metadata outside of EC2.
-const CONNECT_MAX: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of one request, including its body and response.
-const REQUEST_MAX: Duration = Duration::from_secs(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum size of a response, larger than any that is requested.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Clone)]
 pub(super) struct Connector {
     pub(super) progress: Arc<Progress>,
     /// The address of the instance's metadata. Outside of EC2 nothing answers there, and a retry does not help.
-    pub(super) metadata: String,
+    pub(super) metadata_url: String,
 }
 
 impl HttpConnector for Connector {
@@ -55,27 +55,27 @@ struct Service {
 impl HttpService for Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let uri = request.uri().clone();
-        let answer = time::timeout(REQUEST_MAX, self.exchange(request)).await;
-        let answer = answer.unwrap_or_else(|elapsed| Err(HttpError::new(HttpErrorKind::Timeout, elapsed)));
+        let response = time::timeout(REQUEST_TIMEOUT, self.exchange(request)).await;
+        let response = response.unwrap_or_else(|elapsed| Err(HttpError::new(HttpErrorKind::Timeout, elapsed)));
         let host = uri.authority().map_or("", |authority| authority.as_str());
-        match answer {
+        match response {
             Ok((head, body)) => {
-                if let Some(what) = Unsupported::of(head.status, &body) {
+                if let Some(what) = UnsupportedFeature::from_response(head.status, &body) {
                     // Returned as a response, it would be retried, like every status of 500 or above.
                     return Err(HttpError::new(HttpErrorKind::Unknown, what));
                 }
                 if head.status.is_server_error() || head.status == StatusCode::TOO_MANY_REQUESTS {
-                    self.connector.progress.retries(host, &format!("answers {}", head.status));
+                    self.connector.progress.report_retry(host, &format!("answers {}", head.status));
                 }
                 let body = HttpResponseBody::new(Full::new(body).map_err(|never| match never {}));
                 Ok(HttpResponse::from_parts(head, body))
             }
             Err(error) if error.kind() == HttpErrorKind::Unknown => Err(error),
-            Err(error) if uri.to_string().starts_with(&self.connector.metadata) => {
+            Err(error) if uri.to_string().starts_with(&self.connector.metadata_url) => {
                 Err(HttpError::new(HttpErrorKind::Unknown, error))
             }
             Err(error) => {
-                self.connector.progress.retries(host, &innermost(&error));
+                self.connector.progress.report_retry(host, &innermost(&error));
                 // An error of this kind is retried for every method.
                 Err(HttpError::new(HttpErrorKind::Request, error))
             }
@@ -86,14 +86,14 @@ impl HttpService for Service {
 /// The server does not support a feature that the request uses, so a retry is useless.
 #[derive(Debug, thiserror::Error)]
 #[error("the server does not support this request: {text}")]
-pub(super) struct Unsupported {
+pub(super) struct UnsupportedFeature {
     /// Whether the server rejects the checksum.
     pub(super) is_checksum: bool,
     text: String,
 }
 
-impl Unsupported {
-    fn of(status: StatusCode, body: &[u8]) -> Option<Self> {
+impl UnsupportedFeature {
+    fn from_response(status: StatusCode, body: &[u8]) -> Option<Self> {
         let text = String::from_utf8_lossy(body).into_owned();
         let is_checksum = text.contains("x-amz-checksum");
         let is_unknown = status == StatusCode::NOT_IMPLEMENTED
@@ -102,7 +102,7 @@ impl Unsupported {
     }
 
     /// Returns the cause of an error of the object store, if it is this one.
-    pub(super) fn behind(error: &object_store::Error) -> Option<&Self> {
+    pub(super) fn find_in(error: &object_store::Error) -> Option<&Self> {
         causes(error).find_map(|error| error.downcast_ref())
     }
 }
@@ -110,15 +110,16 @@ impl Unsupported {
 impl Service {
     async fn exchange(&self, request: HttpRequest) -> Result<(Parts, Bytes), HttpError> {
         let broken = |error: hyper::Error| HttpError::new(HttpErrorKind::Interrupted, error);
-        let stream = connection::open(request.uri(), CONNECT_MAX, || self.tls()).await;
+        let stream = connection::open(request.uri(), CONNECT_TIMEOUT, || self.tls()).await;
         let stream = stream.map_err(|error| match error.downcast::<io::Error>() {
             Ok(error) => HttpError::new(HttpErrorKind::Connect, error),
             Err(error) => HttpError::new_boxed(HttpErrorKind::Unknown, error.into()),
         })?;
-        let request = connection::addressed(request).map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
-        let (mut sender, _driver) = connection::begin(stream).await.map_err(broken)?;
+        let request =
+            connection::to_origin_form(request).map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
+        let (mut sender, _driver) = connection::start_http(stream).await.map_err(broken)?;
         let (head, body) = sender.send_request(request).await.map_err(broken)?.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
         let body = body.map_err(|error| HttpError::new_boxed(HttpErrorKind::Interrupted, error))?.to_bytes();
         Ok((head, body))
     }
@@ -128,7 +129,7 @@ impl Service {
         if let Some(tls) = self.tls.get() {
             return Ok(tls.clone());
         }
-        let config = tls::of_other_servers()?;
+        let config = tls::external_config()?;
         Ok(self.tls.get_or_init(|| config).clone())
     }
 }

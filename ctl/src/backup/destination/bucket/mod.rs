@@ -13,7 +13,7 @@ mod variables;
 use crate::{exit::unmet, file::Scratch, output::Output};
 use anyhow::{Context as _, anyhow};
 use futures_util::TryStreamExt as _;
-use http::Unsupported;
+use http::UnsupportedFeature;
 use konsul_api::number::to_u64;
 use object_store::{
     BackoffConfig, MultipartUpload, ObjectStore as _, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig,
@@ -34,13 +34,13 @@ use variables::Variables;
 /// Size of the parts of an upload or download. The minimum size that S3 allows is smaller.
 const PART_BYTES: u64 = 16 << 20;
 /// Up to this size an archive is one request, which the store itself refuses if the name is taken.
-const SINGLE_BYTES_MAX: u64 = 32 << 20;
+const SINGLE_PUT_BYTES_MAX: u64 = 32 << 20;
 /// Time during which a request is retried. Its signature is created once, and is valid for longer.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(180);
 /// Pause between the first two attempts. Later pauses grow up to 15 s.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 /// Maximum number of times a write is started again, each time in another way.
-const WRITES_MAX: usize = 5;
+const WRITE_ATTEMPTS_MAX: usize = 5;
 
 /// `s3://bucket/prefix`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,22 +81,22 @@ pub(crate) struct Bucket {
     /// Adds a checksum to every write, because a bucket with Object Lock accepts nothing else.
     store: AmazonS3,
     /// For stores that do not support checksums.
-    plain: AmazonS3,
+    store_without_checksums: AmazonS3,
     address: Address,
     progress: Arc<Progress>,
 }
 
 /// Optional features of a write, which not every store supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Style {
+struct WriteFeatures {
     has_checksum: bool,
     /// Whether the store itself refuses to overwrite an object. Otherwise this client checks first that there is none.
     is_conditional: bool,
 }
 
-impl Style {
+impl WriteFeatures {
     /// Returns the next combination to try after the store has rejected one.
-    fn without(self, refused: &Unsupported) -> Option<Self> {
+    fn without(self, refused: &UnsupportedFeature) -> Option<Self> {
         match self {
             Self { has_checksum: true, .. } if refused.is_checksum => Some(Self { has_checksum: false, ..self }),
             Self { is_conditional: true, .. } => Some(Self { is_conditional: false, ..self }),
@@ -108,28 +108,28 @@ impl Style {
 
 /// The content of an object, compared with a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Held {
-    Nothing,
+enum ObjectContent {
+    Missing,
     /// It contains the bytes to write.
     Same,
-    Other,
+    Different,
 }
 
 impl Bucket {
     /// Opens a bucket without sending a request.
     pub(crate) async fn open(address: &Address, output: Output) -> anyhow::Result<Self> {
-        let backoff = BackoffConfig { init_backoff: RETRY_PAUSE, ..BackoffConfig::default() };
+        let backoff = BackoffConfig { init_backoff: INITIAL_BACKOFF, ..BackoffConfig::default() };
         // Only the time limits the retries, not their number.
         let retry = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: RETRY_TIME_MAX };
         let variables = Variables::of_bucket(&address.bucket);
         let builder = variables.builder();
         let progress = Arc::new(Progress::new(output));
         let connector =
-            http::Connector { progress: progress.clone(), metadata: region::metadata(&builder, &variables) };
-        let builder = region::added(credentials::added(builder, &variables)?, &variables, &connector).await;
+            http::Connector { progress: progress.clone(), metadata_url: region::metadata_url(&builder, &variables) };
+        let builder = region::add_region(credentials::add_keys(builder, &variables)?, &variables, &connector).await;
         let builder = builder
             .with_bucket_name(&address.bucket)
-            .with_metadata_endpoint(&connector.metadata)
+            .with_metadata_endpoint(&connector.metadata_url)
             .with_http_connector(connector)
             .with_retry(retry)
             // Not every store can delete several objects in one request, and this program deletes them one by one.
@@ -139,7 +139,12 @@ impl Bucket {
             Some(_) => builder.clone(),
             None => builder.clone().with_checksum_algorithm(Checksum::SHA256),
         };
-        Ok(Self { store: build(checked)?, plain: build(builder)?, address: address.clone(), progress })
+        Ok(Self {
+            store: build(checked)?,
+            store_without_checksums: build(builder)?,
+            address: address.clone(),
+            progress,
+        })
     }
 
     fn key(&self, name: &str) -> anyhow::Result<Key> {
@@ -154,43 +159,45 @@ impl Bucket {
         let file = fs::File::open(path).with_context(read)?;
         let length = file.metadata().with_context(read)?.len();
         let key = self.key(name)?;
-        let mut style = Style { has_checksum: true, is_conditional: true };
+        let mut style = WriteFeatures { has_checksum: true, is_conditional: true };
         let mut begun = 0;
         loop {
             begun += 1;
             (&file).seek(SeekFrom::Start(0)).with_context(read)?;
             let bar = self.progress.begin(length);
-            let put = if length <= SINGLE_BYTES_MAX {
-                let bytes = part(&file, SINGLE_BYTES_MAX).with_context(read)?;
+            let put = if length <= SINGLE_PUT_BYTES_MAX {
+                let bytes = read_part(&file, SINGLE_PUT_BYTES_MAX).with_context(read)?;
                 self.put_whole(&key, bytes, style).await
             } else {
                 self.put_parts(&key, &file, &bar, style).await?
             };
             bar.finish_and_clear();
             let Err(error) = put else { return Ok(()) };
-            if let Some(next) = Unsupported::behind(&error).and_then(|refused| style.without(refused)) {
+            if let Some(next) = UnsupportedFeature::find_in(&error).and_then(|refused| style.without(refused)) {
                 style = next;
                 continue;
             }
             // If a response was lost, the write is sent again. Then the object already exists, or its upload has already ended.
             let may_be_ours =
                 matches!(error, object_store::Error::AlreadyExists { .. } | object_store::Error::NotFound { .. });
-            let held = if may_be_ours { self.held(&key, &file, length).await? } else { Held::Other };
+            let held =
+                if may_be_ours { self.compare_object(&key, &file, length).await? } else { ObjectContent::Different };
             match held {
-                Held::Same => return Ok(()),
+                ObjectContent::Same => return Ok(()),
                 // The object was deleted in the meantime.
-                Held::Nothing if begun < WRITES_MAX && matches!(error, object_store::Error::AlreadyExists { .. }) => {}
-                Held::Nothing | Held::Other => return Err(self.failed(name, error)),
+                ObjectContent::Missing
+                    if begun < WRITE_ATTEMPTS_MAX && matches!(error, object_store::Error::AlreadyExists { .. }) => {}
+                ObjectContent::Missing | ObjectContent::Different => return Err(self.describe_error(name, error)),
             }
         }
     }
 
-    fn store(&self, style: Style) -> &AmazonS3 {
-        if style.has_checksum { &self.store } else { &self.plain }
+    fn store(&self, style: WriteFeatures) -> &AmazonS3 {
+        if style.has_checksum { &self.store } else { &self.store_without_checksums }
     }
 
     /// Returns an error if the object exists.
-    async fn expect_nothing(&self, key: &Key) -> object_store::Result<()> {
+    async fn ensure_absent(&self, key: &Key) -> object_store::Result<()> {
         match self.store.head(key).await {
             Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(error),
@@ -201,11 +208,11 @@ impl Bucket {
         }
     }
 
-    async fn put_whole(&self, key: &Key, bytes: Vec<u8>, style: Style) -> object_store::Result<()> {
+    async fn put_whole(&self, key: &Key, bytes: Vec<u8>, style: WriteFeatures) -> object_store::Result<()> {
         let mode = if style.is_conditional {
             PutMode::Create
         } else {
-            self.expect_nothing(key).await?;
+            self.ensure_absent(key).await?;
             PutMode::Overwrite
         };
         self.store(style).put_opts(key, bytes.into(), mode.into()).await.map(drop)
@@ -217,9 +224,9 @@ impl Bucket {
         key: &Key,
         file: &fs::File,
         bar: &indicatif::ProgressBar,
-        style: Style,
+        style: WriteFeatures,
     ) -> anyhow::Result<object_store::Result<()>> {
-        if let Err(error) = self.expect_nothing(key).await {
+        if let Err(error) = self.ensure_absent(key).await {
             return Ok(Err(error));
         }
         let mut upload = match self.store(style).put_multipart(key).await {
@@ -235,11 +242,11 @@ impl Bucket {
     }
 
     /// Compares the object with the file.
-    async fn held(&self, key: &Key, file: &fs::File, length: u64) -> anyhow::Result<Held> {
+    async fn compare_object(&self, key: &Key, file: &fs::File, length: u64) -> anyhow::Result<ObjectContent> {
         match self.store.head(key).await {
-            Err(object_store::Error::NotFound { .. }) => return Ok(Held::Nothing),
-            Err(error) => return Err(self.failed("", error)),
-            Ok(found) if found.size != length => return Ok(Held::Other),
+            Err(object_store::Error::NotFound { .. }) => return Ok(ObjectContent::Missing),
+            Err(error) => return Err(self.describe_error("", error)),
+            Ok(found) if found.size != length => return Ok(ObjectContent::Different),
             Ok(_) => {}
         }
         let mut file = file;
@@ -247,13 +254,13 @@ impl Bucket {
         let mut from = 0;
         while from < length {
             let to = length.min(from + PART_BYTES);
-            let found = self.store.get_range(key, from..to).await.map_err(|error| self.failed("", error))?;
-            if found != part(file, to - from).context("read the archive")? {
-                return Ok(Held::Other);
+            let found = self.store.get_range(key, from..to).await.map_err(|error| self.describe_error("", error))?;
+            if found != read_part(file, to - from).context("read the archive")? {
+                return Ok(ObjectContent::Different);
             }
             from = to;
         }
-        Ok(Held::Same)
+        Ok(ObjectContent::Same)
     }
 
     /// Returns whether the address itself names an object.
@@ -264,14 +271,14 @@ impl Bucket {
         match self.store.head(&self.key("")?).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
-            Err(error) => Err(self.failed("", error)),
+            Err(error) => Err(self.describe_error("", error)),
         }
     }
 
     /// Fetches the object that the address itself names.
     pub(crate) async fn fetch(&self) -> anyhow::Result<Scratch> {
         let key = self.key("")?;
-        let failed = |error| self.failed("", error);
+        let failed = |error| self.describe_error("", error);
         let length = self.store.head(&key).await.map_err(failed)?.size;
         let bar = self.progress.begin(length);
         let mut scratch = Scratch::create()?;
@@ -289,7 +296,7 @@ impl Bucket {
 
     /// Fetches a small object in one request.
     pub(crate) async fn read(&self, name: &str) -> anyhow::Result<Scratch> {
-        let failed = |error| self.failed(name, error);
+        let failed = |error| self.describe_error(name, error);
         let bytes = self.store.get(&self.key(name)?).await.map_err(failed)?.bytes().await.map_err(failed)?;
         let mut scratch = Scratch::create()?;
         scratch.write(&bytes)?;
@@ -300,7 +307,7 @@ impl Bucket {
     pub(crate) async fn list(&self) -> anyhow::Result<Vec<(String, u64)>> {
         let prefix = Key::parse(&self.address.prefix).with_context(|| format!("{} is not an address", self.address))?;
         let objects = self.store.list(Some(&prefix)).try_collect::<Vec<_>>().await;
-        let objects = objects.map_err(|error| self.failed("", error))?;
+        let objects = objects.map_err(|error| self.describe_error("", error))?;
         let name = |key: &Key| {
             let parts = key.prefix_match(&prefix)?;
             Some(parts.map(|part| part.as_ref().to_owned()).collect::<Vec<_>>().join("/"))
@@ -312,11 +319,11 @@ impl Bucket {
         match self.store.delete(&self.key(name)?).await {
             // If the request was sent twice, the second one may not find the object.
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.failed(name, error)),
+            Err(error) => Err(self.describe_error(name, error)),
         }
     }
 
-    fn failed(&self, name: &str, error: object_store::Error) -> anyhow::Error {
+    fn describe_error(&self, name: &str, error: object_store::Error) -> anyhow::Error {
         let at = if name.is_empty() { self.address.to_string() } else { format!("{}/{name}", self.address) };
         match error {
             object_store::Error::NotFound { .. } => {
@@ -348,7 +355,7 @@ async fn send_parts(
     bar: &indicatif::ProgressBar,
 ) -> anyhow::Result<object_store::Result<()>> {
     loop {
-        let bytes = part(file, PART_BYTES).context("read the archive")?;
+        let bytes = read_part(file, PART_BYTES).context("read the archive")?;
         if bytes.is_empty() {
             return Ok(upload.complete().await.map(drop));
         }
@@ -361,7 +368,7 @@ async fn send_parts(
 }
 
 /// Reads the next bytes of the file, up to a maximum.
-fn part(file: &fs::File, bytes_max: u64) -> std::io::Result<Vec<u8>> {
+fn read_part(file: &fs::File, bytes_max: u64) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.take(bytes_max).read_to_end(&mut bytes)?;
     Ok(bytes)

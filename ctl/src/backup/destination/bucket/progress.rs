@@ -9,19 +9,19 @@ use std::{
 };
 
 /// Interval after which the same problem is reported again.
-const AGAIN: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct Progress {
     output: Output,
     bar: Mutex<ProgressBar>,
     /// The problem that was last reported, and the time of that report.
-    told: Mutex<Option<(String, Instant)>>,
+    last_report: Mutex<Option<(String, Instant)>>,
 }
 
 impl Progress {
     pub(super) fn new(output: Output) -> Self {
-        Self { output, bar: Mutex::new(ProgressBar::hidden()), told: Mutex::default() }
+        Self { output, bar: Mutex::new(ProgressBar::hidden()), last_report: Mutex::default() }
     }
 
     /// Begins a transfer of this many bytes.
@@ -32,13 +32,13 @@ impl Progress {
     }
 
     /// Reports that a request failed and is retried.
-    pub(super) fn retries(&self, host: &str, why: &str) {
+    pub(super) fn report_retry(&self, host: &str, why: &str) {
         let trouble = format!("{host}: {why}");
-        let mut told = lock(&self.told);
-        if told.as_ref().is_some_and(|(before, at)| *before == trouble && at.elapsed() < AGAIN) {
+        let mut reported = lock(&self.last_report);
+        if reported.as_ref().is_some_and(|(before, at)| *before == trouble && at.elapsed() < REPORT_INTERVAL) {
             return;
         }
         lock(&self.bar).suspend(|| self.output.warn(&format!("{trouble}; trying again")));
-        *told = Some((trouble, Instant::now()));
+        *reported = Some((trouble, Instant::now()));
     }
 }

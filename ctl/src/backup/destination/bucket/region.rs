@@ -12,22 +12,26 @@ use std::{path::PathBuf, time::Duration};
 use tokio::{sync::OnceCell, time};
 
 /// The metadata service of every EC2 instance.
-const METADATA: &str = "http://169.254.169.254";
+const METADATA_URL: &str = "http://169.254.169.254";
 /// Timeout of the metadata service, which is on the same machine. Outside of EC2 nothing answers.
-const METADATA_WAIT: Duration = Duration::from_secs(2);
+const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The region of the instance, requested once per run.
-static INSTANCE: OnceCell<Option<String>> = OnceCell::const_new();
+static INSTANCE_REGION: OnceCell<Option<String>> = OnceCell::const_new();
 
 /// Returns the address of the metadata service.
-pub(super) fn metadata(builder: &AmazonS3Builder, variables: &Variables) -> String {
+pub(super) fn metadata_url(builder: &AmazonS3Builder, variables: &Variables) -> String {
     let named = builder.get_config_value(&AmazonS3ConfigKey::MetadataEndpoint);
     let named = named.or_else(|| variables.get("AWS_EC2_METADATA_SERVICE_ENDPOINT"));
-    named.map_or_else(|| METADATA.to_owned(), |endpoint| endpoint.trim_end_matches('/').to_owned())
+    named.map_or_else(|| METADATA_URL.to_owned(), |endpoint| endpoint.trim_end_matches('/').to_owned())
 }
 
 /// Adds a region to the builder, if one can be found. A server that is named by its address needs no AWS region.
-pub(super) async fn added(builder: AmazonS3Builder, variables: &Variables, connector: &Connector) -> AmazonS3Builder {
+pub(super) async fn add_region(
+    builder: AmazonS3Builder,
+    variables: &Variables,
+    connector: &Connector,
+) -> AmazonS3Builder {
     let has = |key| builder.get_config_value(&key).is_some();
     if has(AmazonS3ConfigKey::Region) {
         return builder;
@@ -36,7 +40,7 @@ pub(super) async fn added(builder: AmazonS3Builder, variables: &Variables, conne
     let is_disabled =
         variables.get("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
     let region = match of_profile(variables) {
-        None if !is_elsewhere && !is_disabled => INSTANCE.get_or_init(|| of_instance(connector)).await.clone(),
+        None if !is_elsewhere && !is_disabled => INSTANCE_REGION.get_or_init(|| of_instance(connector)).await.clone(),
         region => region,
     };
     match region {
@@ -61,11 +65,11 @@ fn of_profile(variables: &Variables) -> Option<String> {
 async fn of_instance(connector: &Connector) -> Option<String> {
     let client = connector.connect(&ClientOptions::new()).ok()?;
     let ask = async |method: &str, path: &str, header: (&str, &str)| {
-        let request = Request::builder().method(method).uri(format!("{}{path}", connector.metadata));
+        let request = Request::builder().method(method).uri(format!("{}{path}", connector.metadata_url));
         let request = request.header(header.0, header.1).body(HttpRequestBody::empty()).ok()?;
-        let answer = time::timeout(METADATA_WAIT, client.execute(request)).await.ok()?.ok()?;
-        let is_done = answer.status().is_success();
-        let body = answer.into_body().bytes().await.ok()?;
+        let response = time::timeout(METADATA_TIMEOUT, client.execute(request)).await.ok()?.ok()?;
+        let is_done = response.status().is_success();
+        let body = response.into_body().bytes().await.ok()?;
         String::from_utf8(body.to_vec()).ok().filter(|_| is_done)
     };
     let token = ask("PUT", "/latest/api/token", ("x-aws-ec2-metadata-token-ttl-seconds", "60")).await?;
@@ -84,49 +88,50 @@ mod tests {
     };
 
     /// Simulates the metadata service on loopback: answers each request in turn, and returns the requests.
-    async fn play(listener: TcpListener, answers: &[&str]) -> Vec<String> {
-        let mut asked = Vec::new();
-        for answer in answers {
+    async fn mock_metadata(listener: TcpListener, responses: &[&str]) -> Vec<String> {
+        let mut requested = Vec::new();
+        for response in responses {
             let (mut stream, _) = listener.accept().await.expect("accept");
             let mut request = Vec::new();
             while !request.ends_with(b"\r\n\r\n") {
                 request.push(stream.read_u8().await.expect("a request"));
             }
-            asked.push(String::from_utf8(request).expect("text").to_lowercase());
-            stream.write_all(answer.as_bytes()).await.expect("answer");
+            requested.push(String::from_utf8(request).expect("text").to_lowercase());
+            stream.write_all(response.as_bytes()).await.expect("answer");
         }
-        asked
+        requested
     }
 
-    async fn asked_and_found(answers: &[&str]) -> (Vec<String>, Option<String>) {
+    async fn requests_and_region(responses: &[&str]) -> (Vec<String>, Option<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
-        let metadata = format!("http://{}", listener.local_addr().expect("address"));
-        let connector = Connector { progress: Arc::new(Progress::new(Output::new(false))), metadata };
-        tokio::join!(play(listener, answers), of_instance(&connector))
+        let metadata_url = format!("http://{}", listener.local_addr().expect("address"));
+        let connector = Connector { progress: Arc::new(Progress::new(Output::new(false))), metadata_url };
+        tokio::join!(mock_metadata(listener, responses), of_instance(&connector))
     }
 
     #[tokio::test]
-    async fn an_instance_is_asked_with_a_token_where_it_is() {
+    async fn the_instance_region_is_requested_with_a_token() {
         const TOKEN: &str = "HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nt0k";
-        let (asked, region) =
-            asked_and_found(&[TOKEN, "HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\neu-central-1"]).await;
+        let (requested, region) =
+            requests_and_region(&[TOKEN, "HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\neu-central-1"]).await;
         assert_eq!(region.as_deref(), Some("eu-central-1"));
-        assert!(asked[0].starts_with("put /latest/api/token http/1.1"), "{asked:?}");
-        assert!(asked[1].contains("x-aws-ec2-metadata-token: t0k"), "{asked:?}");
-        let (_, region) = asked_and_found(&["HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n"]).await;
+        assert!(requested[0].starts_with("put /latest/api/token http/1.1"), "{requested:?}");
+        assert!(requested[1].contains("x-aws-ec2-metadata-token: t0k"), "{requested:?}");
+        let (_, region) = requests_and_region(&["HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n"]).await;
         assert_eq!(region, None);
     }
 
     #[tokio::test]
-    async fn a_region_that_is_named_and_a_server_that_is_named_leave_the_instance_alone() {
+    async fn a_configured_region_or_endpoint_skips_the_metadata_service() {
         // No server listens at this address, so a request would fail the test.
         let connector = Connector {
             progress: Arc::new(Progress::new(Output::new(false))),
-            metadata: "http://127.0.0.1:1".to_owned(),
+            metadata_url: "http://127.0.0.1:1".to_owned(),
         };
         let variables = Variables::of_bucket("bucket");
-        let region =
-            async |builder| added(builder, &variables, &connector).await.get_config_value(&AmazonS3ConfigKey::Region);
+        let region = async |builder| {
+            add_region(builder, &variables, &connector).await.get_config_value(&AmazonS3ConfigKey::Region)
+        };
         let named = AmazonS3Builder::new().with_region("eu-west-1");
         assert_eq!(region(named).await.as_deref(), Some("eu-west-1"));
         let elsewhere = AmazonS3Builder::new().with_endpoint("http://127.0.0.1:9000");

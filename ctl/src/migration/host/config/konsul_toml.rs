@@ -4,11 +4,11 @@ use crate::{
     duration,
     migration::{
         consul::{
+            behavior,
             configuration::{Document, text, values},
-            effects,
-            settings::{self, Form},
+            settings::{self, ValueType},
         },
-        host::ports::{PEER, Port, Protocol},
+        host::ports::{PEER_PORT, Port, Protocol},
     },
 };
 use anyhow::Context as _;
@@ -17,15 +17,15 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use toml::Value as Toml;
 
 pub(crate) const DEFAULT_TOKEN: &str = "/etc/konsul/default.token";
-const HEAD: &str = "# `konsulctl migrate prepare` wrote this file from the configuration of Consul. konsul.toml(5) describes all keys.\n\
+const FILE_HEADER: &str = "# `konsulctl migrate prepare` wrote this file from the configuration of Consul. konsul.toml(5) describes all keys.\n\
                     # Until the switch, Konsul listens on other ports: see `systemctl cat konsul`.\n";
-pub(crate) const RUNNING: &str = "the running Consul";
+pub(crate) const RUNTIME_ORIGIN: &str = "the running Consul";
 /// The largest value of `dns.max_stale`. Consul's default, which configurations repeat, is ten years.
-const AGE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
-const USUAL: &str = "Consul's default";
+const STALE_AGE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
+const DEFAULT_ORIGIN: &str = "Consul's default";
 
 /// The properties of the running agent that its files do not show reliably.
-pub(crate) struct Facts<'f> {
+pub(crate) struct RuntimeSettings<'f> {
     pub(crate) name: &'f str,
     pub(crate) datacenter: &'f str,
     pub(crate) ports: &'f [Port],
@@ -38,15 +38,15 @@ pub(crate) struct Facts<'f> {
 pub(crate) struct Config(BTreeMap<String, (Toml, String)>);
 
 impl Config {
-    pub(crate) fn of(documents: &[Document]) -> anyhow::Result<Self> {
+    pub(crate) fn derive(documents: &[Document]) -> anyhow::Result<Self> {
         let mut config = Self::default();
         config.set("cluster.form", "init", "`migrate prepare`, which forms or joins the cluster");
         config.set("http.allowed_hosts", vec!["*"], "Consul, which accepts every host name");
-        config.set("http.ui", effects::has_ui(documents), "Consul's setting for its web page");
+        config.set("http.ui", behavior::has_ui(documents), "Consul's setting for its web page");
         config.set_dns(documents);
-        for (name, key, form) in settings::copied() {
+        for (name, key, form) in settings::copied_settings() {
             let Some((value, origin)) = text(documents, name) else { continue };
-            let value = converted(value, form).with_context(|| format!("{name} in {origin} is not valid"))?;
+            let value = convert_value(value, form).with_context(|| format!("{name} in {origin} is not valid"))?;
             config.set(key, value, &format!("{name} in {origin}"));
         }
         for (name, scope) in [("enable_local_script_checks", "files"), ("enable_script_checks", "all")] {
@@ -69,36 +69,36 @@ impl Config {
 
     /// Without a value of its own, an agent of Consul uses the default, but one of Konsul uses the value of its server.
     fn set_dns(&mut self, documents: &[Document]) {
-        self.set("dns.domain", "consul", USUAL);
-        self.set("dns.reverse", true, USUAL);
-        self.set("dns.mark_truncated", false, USUAL);
-        self.set("dns.only_passing", false, USUAL);
-        self.set("dns.udp_answers_max", 3, USUAL);
+        self.set("dns.domain", "consul", DEFAULT_ORIGIN);
+        self.set("dns.reverse", true, DEFAULT_ORIGIN);
+        self.set("dns.mark_truncated", false, DEFAULT_ORIGIN);
+        self.set("dns.only_passing", false, DEFAULT_ORIGIN);
+        self.set("dns.udp_answers_max", 3, DEFAULT_ORIGIN);
         for key in ["dns.node_ttl", "dns.service_ttl", "dns.soa_minimum", "dns.max_stale"] {
-            self.set(key, "0s", USUAL);
+            self.set(key, "0s", DEFAULT_ORIGIN);
         }
-        if !effects::is_server(documents) {
+        if !behavior::is_server(documents) {
             let domain = text(documents, "domain").map_or("consul", |(domain, _)| domain.trim_matches('.'));
             self.set("dns.alt_domain", domain, "Consul's default, which is no second domain");
         }
-        let recursors: Vec<String> = effects::recursors(documents).iter().flatten().map(ToString::to_string).collect();
+        let recursors: Vec<String> = behavior::recursors(documents).iter().flatten().map(ToString::to_string).collect();
         if !recursors.is_empty() {
             self.set("dns.recursors", recursors, "recursors");
             self.set("dns.recursor_clients", vec!["0.0.0.0/0", "::/0"], "Consul, which recurses for every client");
         }
     }
 
-    pub(crate) fn set_facts(&mut self, facts: &Facts<'_>) {
-        self.set("node.name", facts.name, RUNNING);
-        self.set("http.datacenter", facts.datacenter, RUNNING);
+    pub(crate) fn set_runtime(&mut self, facts: &RuntimeSettings<'_>) {
+        self.set("node.name", facts.name, RUNTIME_ORIGIN);
+        self.set("http.datacenter", facts.datacenter, RUNTIME_ORIGIN);
         for protocol in Protocol::ALL {
             let own = facts.ports.iter().filter(|port| port.protocol == protocol);
             let addresses: Vec<String> = own.map(|port| port.address.to_string()).collect();
             if protocol != Protocol::Https || !addresses.is_empty() {
-                self.set(&format!("{}.listen", protocol.name()), addresses, RUNNING);
+                self.set(&format!("{}.listen", protocol.name()), addresses, RUNTIME_ORIGIN);
             }
         }
-        let address = |ip| std::net::SocketAddr::new(ip, PEER).to_string();
+        let address = |ip| std::net::SocketAddr::new(ip, PEER_PORT).to_string();
         let origin = "the running Consul, with another port";
         self.set("peer.listen", address(facts.peer.map_or_else(|| IpAddr::from([0; 4]), |(listen, _)| listen)), origin);
         if let Some((_, advertised)) = facts.peer {
@@ -137,7 +137,7 @@ impl Config {
     }
 
     pub(crate) fn text(&self) -> String {
-        let mut text = HEAD.to_owned();
+        let mut text = FILE_HEADER.to_owned();
         let mut current = "";
         for (key, (value, origin)) in &self.0 {
             let (section, name) = key.split_once('.').unwrap_or(("", key));
@@ -150,23 +150,23 @@ impl Config {
     }
 }
 
-fn converted(value: &str, form: Form) -> Option<Toml> {
+fn convert_value(value: &str, form: ValueType) -> Option<Toml> {
     let number = || value.parse::<i64>().ok();
     Some(match form {
-        Form::Domain => value.trim_matches('.').into(),
-        Form::Flag => value.parse::<bool>().ok()?.into(),
-        Form::Number => number()?.into(),
-        Form::Limit => number()?.max(0).into(),
-        Form::Age if duration::parse_go(value).is_some_and(|age| age > AGE_MAX) => "0s".into(),
-        Form::Age => converted(value, Form::Duration)?,
-        Form::Bytes => format!("{}B", number()?).into(),
-        Form::Seconds => format!("{}s", number()?).into(),
-        Form::SessionTtl => {
+        ValueType::Domain => value.trim_matches('.').into(),
+        ValueType::Flag => value.parse::<bool>().ok()?.into(),
+        ValueType::Number => number()?.into(),
+        ValueType::Limit => number()?.max(0).into(),
+        ValueType::Age if duration::parse_go(value).is_some_and(|age| age > STALE_AGE_MAX) => "0s".into(),
+        ValueType::Age => convert_value(value, ValueType::Duration)?,
+        ValueType::Bytes => format!("{}B", number()?).into(),
+        ValueType::Seconds => format!("{}s", number()?).into(),
+        ValueType::SessionTtl => {
             let (min, max) = settings::SESSION_TTL_MIN.into_inner();
             format!("{}ms", millis(duration::parse_go(value)?.clamp(min, max))).into()
         }
-        Form::Duration if value == "0" => "0s".into(),
-        Form::Duration => match millis(duration::parse_go(value)?) {
+        ValueType::Duration if value == "0" => "0s".into(),
+        ValueType::Duration => match millis(duration::parse_go(value)?) {
             ms if ms % 1000 == 0 => format!("{}s", ms / 1000).into(),
             ms => format!("{ms}ms").into(),
         },
@@ -192,9 +192,9 @@ mod tests {
         ];
         let documents = documents.map(|(name, text)| Document { origin: name.to_owned(), settings: hcl::parse(text) });
         let ports = [Port { protocol: Protocol::Http, address: "[::]:80".parse().unwrap() }];
-        let facts = Facts { name: "n1", datacenter: "fra1", ports: &ports, peer: None };
-        let mut config = Config::of(&documents).unwrap();
-        config.set_facts(&facts);
+        let facts = RuntimeSettings { name: "n1", datacenter: "fra1", ports: &ports, peer: None };
+        let mut config = Config::derive(&documents).unwrap();
+        config.set_runtime(&facts);
         let text = config.text();
         for line in [
             r#"domain = "b" # from domain in b.json"#,
@@ -213,9 +213,10 @@ mod tests {
 
     #[test]
     fn konsul_serves_the_clients_that_consul_served() {
-        let mut config = Config::of(&parsed(&[r#"recursors = ["10.0.0.2"]"#, r#"recursors = ["[::2]:54"]"#])).unwrap();
+        let mut config =
+            Config::derive(&parsed(&[r#"recursors = ["10.0.0.2"]"#, r#"recursors = ["[::2]:54"]"#])).unwrap();
         let ports = [Port { protocol: Protocol::Https, address: "[::]:443".parse().unwrap() }];
-        config.set_facts(&Facts { name: "n1", datacenter: "dc1", ports: &ports, peer: None });
+        config.set_runtime(&RuntimeSettings { name: "n1", datacenter: "dc1", ports: &ports, peer: None });
         for (key, expected) in [
             ("dns.recursors", r#"["10.0.0.2:53", "[::2]:54"]"#),
             ("dns.recursor_clients", r#"["0.0.0.0/0", "::/0"]"#),
@@ -229,9 +230,9 @@ mod tests {
 
     #[test]
     fn values_that_mean_no_limit_keep_their_meaning() {
-        assert_eq!(converted("87600h", Form::Age), Some("0s".into()));
-        assert_eq!(converted("1h", Form::Age), Some("3600s".into()));
-        assert_eq!(converted("-1", Form::Limit), Some(0.into()));
+        assert_eq!(convert_value("87600h", ValueType::Age), Some("0s".into()));
+        assert_eq!(convert_value("1h", ValueType::Age), Some("3600s".into()));
+        assert_eq!(convert_value("-1", ValueType::Limit), Some(0.into()));
     }
 
     #[test]

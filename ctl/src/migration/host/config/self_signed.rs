@@ -1,7 +1,7 @@
 //! A certificate for an HTTPS port whose own is in no file, as with `auto_encrypt`. Agents have no certificate of Konsul's cluster.
 
 use crate::migration::{
-    consul::effects::SELF_SIGNED_CERT,
+    consul::behavior::SELF_SIGNED_CERT,
     host::{ports::Port, system::Readers},
 };
 use anyhow::Context as _;

@@ -2,8 +2,8 @@
 
 use crate::migration::{
     consul::{
+        behavior,
         configuration::Document,
-        effects,
         finding::{Finding, Verdict},
         process::Process,
     },
@@ -14,30 +14,32 @@ use anyhow::Context as _;
 use std::{collections::BTreeMap, fs, time::Duration};
 
 /// The variables that systemd, a shell or Debian's unit sets for its own use, and the beginnings of further ones.
-const USUAL: &str = "_ HOME INVOCATION_ID JOURNAL_STREAM LANG LANGUAGE LOGNAME MAINPID NOTIFY_SOCKET OLDPWD PWD SHELL SHLVL \
+const STANDARD_VARIABLES: &str = "_ HOME INVOCATION_ID JOURNAL_STREAM LANG LANGUAGE LOGNAME MAINPID NOTIFY_SOCKET OLDPWD PWD SHELL SHLVL \
                      TERM USER CACHE_DIRECTORY CONFIGURATION_DIRECTORY CREDENTIALS_DIRECTORY LOGS_DIRECTORY \
                      RUNTIME_DIRECTORY STATE_DIRECTORY PIDFILE DAEMON_ARGS";
-const USUAL_PREFIXES: [&str; 5] = ["LC_", "LISTEN_", "MEMORY_PRESSURE_", "SYSTEMD_", "WATCHDOG_"];
+const STANDARD_PREFIXES: [&str; 5] = ["LC_", "LISTEN_", "MEMORY_PRESSURE_", "SYSTEMD_", "WATCHDOG_"];
 /// These only tune the runtime of Consul.
-const OF_GO: [&str; 3] = ["GOGC", "GOMAXPROCS", "GOMEMLIMIT"];
-const USUAL_PATH: [&str; 7] =
+const GO_VARIABLES: [&str; 3] = ["GOGC", "GOMAXPROCS", "GOMEMLIMIT"];
+const STANDARD_PATH: [&str; 7] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin", "/snap/bin"];
 
 /// A process that ends within this time, such as the command for a reload, does not count as part of the unit.
-const TRANSIENT_MAX: Duration = Duration::from_secs(1);
+const TRANSIENT_LIFETIME_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) type Variables = BTreeMap<String, String>;
 
 /// Returns the variables that the operator has given to Consul.
 pub(crate) fn variables(process: &Process) -> anyhow::Result<Variables> {
-    Ok(own(&String::from_utf8_lossy(&fs::read(process.dir.join("environ")).context("read the environment of Consul")?)))
+    Ok(custom_variables(&String::from_utf8_lossy(
+        &fs::read(process.dir.join("environ")).context("read the environment of Consul")?,
+    )))
 }
 
-fn own(environment: &str) -> Variables {
+fn custom_variables(environment: &str) -> Variables {
     let is_usual = |name: &str, value: &str| {
-        USUAL.split(' ').any(|usual| usual == name)
-            || USUAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-            || (name == "PATH" && value.split(':').all(|dir| USUAL_PATH.contains(&dir)))
+        STANDARD_VARIABLES.split(' ').any(|usual| usual == name)
+            || STANDARD_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+            || (name == "PATH" && value.split(':').all(|dir| STANDARD_PATH.contains(&dir)))
     };
     let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     let pairs = environment.split('\0').filter_map(|pair| pair.split_once('='));
@@ -52,30 +54,30 @@ pub(crate) fn environment_file(variables: &Variables) -> String {
 }
 
 /// Returns the reason if the unit must not be stopped, because it runs more than Consul.
-async fn shared_unit(process: &Process) -> anyhow::Result<Option<String>> {
-    let before = process.other_programs()?;
+async fn shared_unit_reason(process: &Process) -> anyhow::Result<Option<String>> {
+    let before = process.other_processes()?;
     if before.is_empty() {
         return Ok(None);
     }
-    tokio::time::sleep(TRANSIENT_MAX).await;
-    let lasting = process.other_programs()?.into_iter().filter(|(id, _)| before.contains_key(id));
+    tokio::time::sleep(TRANSIENT_LIFETIME_MAX).await;
+    let lasting = process.other_processes()?.into_iter().filter(|(id, _)| before.contains_key(id));
     let names: Vec<String> = lasting.map(|(id, name)| format!("{name:?} (process {id})")).collect();
     let step = "which the switch would end; first give Consul a unit of its own";
     Ok((!names.is_empty()).then(|| format!("it also runs {}, {step}", names.join(", "))))
 }
 
 pub(crate) async fn forecast(process: &Process, unit: &str, documents: &[Document]) -> anyhow::Result<Vec<Finding>> {
-    let has_scripts = effects::runs_scripts(documents);
+    let has_scripts = behavior::runs_scripts(documents);
     let finding = |name: String| {
         let what = format!("the variable {name} of {unit}");
-        if has_scripts && !OF_GO.contains(&name.as_str()) {
-            Verdict::StaysBehind(LossKind::Checks).on(what, "watches get it, but script checks do not")
+        if has_scripts && !GO_VARIABLES.contains(&name.as_str()) {
+            Verdict::StaysBehind(LossKind::Checks).finding(what, "watches get it, but script checks do not")
         } else {
-            Verdict::ComesAlong.on(what, "for watches")
+            Verdict::ComesAlong.finding(what, "for watches")
         }
     };
     let mut found: Vec<Finding> = variables(process)?.into_keys().map(finding).collect();
-    found.extend(shared_unit(process).await?.map(|why| Verdict::Stops.on(unit, why)));
+    found.extend(shared_unit_reason(process).await?.map(|why| Verdict::Fatal.finding(unit, why)));
     let bound = "that unit cannot run without Consul; use Wants=konsul.service";
     for (property, setting, verdict, detail) in [
         ("BoundBy", "BindsTo", Verdict::StaysBehind(LossKind::Units), bound),
@@ -88,7 +90,7 @@ pub(crate) async fn forecast(process: &Process, unit: &str, documents: &[Documen
         ),
     ] {
         let others = system::run("systemctl", &["show", "--value", "--property", property, unit]).await?;
-        found.extend(others.split_whitespace().map(|it| verdict.on(format!("{setting}={unit} of {it}"), detail)));
+        found.extend(others.split_whitespace().map(|it| verdict.finding(format!("{setting}={unit} of {it}"), detail)));
     }
     Ok(found)
 }
@@ -100,7 +102,10 @@ mod tests {
     #[test]
     fn only_the_variables_of_the_operator_are_written() {
         let usual = "PATH=/usr/bin:/bin\0USER=consul\0SYSTEMD_EXEC_PID=7\0PIDFILE=/a\0a\nb=c\0";
-        assert_eq!(environment_file(&own(&format!("{usual}SITE=a=\"$b\"\0"))), "SITE=\"a=\\\"\\$b\\\"\"\n");
-        assert_eq!(environment_file(&own("PATH=/opt/bin:/bin\0")), "PATH=\"/opt/bin:/bin\"\n");
+        assert_eq!(
+            environment_file(&custom_variables(&format!("{usual}SITE=a=\"$b\"\0"))),
+            "SITE=\"a=\\\"\\$b\\\"\"\n"
+        );
+        assert_eq!(environment_file(&custom_variables("PATH=/opt/bin:/bin\0")), "PATH=\"/opt/bin:/bin\"\n");
     }
 }

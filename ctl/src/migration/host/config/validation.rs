@@ -15,31 +15,34 @@ use std::{
     process::Command,
 };
 
-const SUBJECT: &str = "the settings and services for Konsul";
+const FINDING_SUBJECT: &str = "the settings and services for Konsul";
 
 /// Returns the part of a setup's findings that needs no running agent.
-pub(crate) async fn of_files(documents: &[Document]) -> anyhow::Result<Vec<Finding>> {
+pub(crate) async fn file_findings(documents: &[Document]) -> anyhow::Result<Vec<Finding>> {
     let mut findings = settings::forecast(documents);
-    findings.extend(match Config::of(documents) {
+    findings.extend(match Config::derive(documents) {
         Ok(config) => refusal(config, documents).await?,
-        Err(error) => Some(Verdict::Stops.on(SUBJECT, error.to_string())),
+        Err(error) => Some(Verdict::Fatal.finding(FINDING_SUBJECT, error.to_string())),
     });
     Ok(findings)
 }
 
 /// Returns a finding unless konsuld accepts this configuration, and the services in these documents.
 pub(crate) async fn refusal(config: Config, documents: &[Document]) -> anyhow::Result<Option<Finding>> {
-    let services = definitions::file(documents);
-    match tokio::task::spawn_blocking(move || mistakes(config, &services)).await? {
+    let services = definitions::services_file(documents);
+    match tokio::task::spawn_blocking(move || config_errors(config, &services)).await? {
         Err(error) if error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == ErrorKind::NotFound) => {
-            Ok(Some(Verdict::NotExamined.on(SUBJECT, "konsuld, which checks them, is not installed")))
+            Ok(Some(Verdict::NotExamined.finding(FINDING_SUBJECT, "konsuld, which checks them, is not installed")))
         }
-        found => Ok(found?.map(|reasons| Verdict::Stops.on(SUBJECT, format!("konsuld refuses them: {reasons}")))),
+        found => {
+            Ok(found?
+                .map(|reasons| Verdict::Fatal.finding(FINDING_SUBJECT, format!("konsuld refuses them: {reasons}"))))
+        }
     }
 }
 
 /// Returns the reasons why konsuld refuses this configuration, or a file with these services.
-pub(crate) fn mistakes(mut config: Config, services: &serde_json::Value) -> anyhow::Result<Option<String>> {
+pub(crate) fn config_errors(mut config: Config, services: &serde_json::Value) -> anyhow::Result<Option<String>> {
     // Checks may have secrets.
     let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
     let dir = dir.map_err(|error| anyhow::anyhow!("create a temporary directory: {error}"))?;

@@ -1,16 +1,16 @@
 //! Adds two files to Consul's configuration for one start, so that its checks keep their status. `consul::restart` derives their content.
 
-use super::{registrations::of_konsul, saved_checks};
+use super::{registrations::konsul_definitions, saved_checks};
 use crate::{
     client::Client,
-    hcl::{self, Members, Value},
+    hcl::{self, Fields, Value},
     migration::{
         consul::{
             configuration::{self, Document, START_FILES},
             definitions,
             process::ADDED_DIRS,
             restart::InitialStatus,
-            stored::{Stored, StoredCheck},
+            stored::{AgentData, StoredCheck},
         },
         host::{
             installation::{Installation, Service},
@@ -37,12 +37,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 /// The files of a Consul that runs aside, without their watches.
 const COPIES_DIR: &str = "/run/konsul-migrate-copies";
-const NO_PLACE: &str = "a script starts Consul, and no writable -config-dir has all its definitions";
+const NO_DIR_REASON: &str = "a script starts Consul, and no writable -config-dir has all its definitions";
 
 impl Service {
     /// Returns the operator's first and last directory, unless a definition is outside of the directories.
-    fn own_dirs(&self, documents: &[Document]) -> Option<[PathBuf; 2]> {
-        let dirs = configuration::dirs(&self.arguments);
+    fn operator_dirs(&self, documents: &[Document]) -> Option<[PathBuf; 2]> {
+        let dirs = configuration::config_dirs(&self.arguments);
         let is_inside = |it: &Document| Path::new(&it.origin).parent().is_some_and(|dir| dirs.contains(&dir));
         let defines = |it: &[Document]| {
             [["service", "services"], ["check", "checks"]]
@@ -57,7 +57,7 @@ impl Service {
 
     /// Returns every path at which a start file may be.
     fn start_files(&self) -> Vec<PathBuf> {
-        let dirs = configuration::dirs(&self.arguments).into_iter().chain(ADDED_DIRS.map(Path::new));
+        let dirs = configuration::config_dirs(&self.arguments).into_iter().chain(ADDED_DIRS.map(Path::new));
         dirs.flat_map(|dir| START_FILES.map(|name| self.working_dir.join(dir).join(name))).collect()
     }
 
@@ -72,10 +72,10 @@ impl Service {
     }
 
     /// Writes a file of Consul's configuration, which may have tokens.
-    fn save_settings(&self, path: &Path, settings: &Members) -> anyhow::Result<()> {
+    fn save_settings(&self, path: &Path, settings: &Fields) -> anyhow::Result<()> {
         // The operator may own the data directory, but Consul has created this one.
         let own = fs::metadata(self.data_dir.join("serf")).context("find the user of Consul")?;
-        system::save(path, hcl::written(settings, configuration::format(&self.arguments)), Readers::User(own.uid()))
+        system::save(path, hcl::serialize(settings, configuration::format(&self.arguments)), Readers::User(own.uid()))
     }
 
     /// Returns the arguments of a Consul that runs aside. It has no watches, whose handlers would get its outdated data.
@@ -109,22 +109,22 @@ fn with_added_dirs(arguments: Vec<String>) -> anyhow::Result<Vec<String>> {
 pub(crate) async fn write(host: &Installation, konsul: &Client, is_aside: bool) -> anyhow::Result<()> {
     let service = &host.service;
     remove(host).await?;
-    let rows = timeout(READ_TIMEOUT, of_konsul(konsul)).await.context("read the checks of Konsul")??;
+    let rows = timeout(READ_TIMEOUT, konsul_definitions(konsul)).await.context("read the checks of Konsul")??;
     if rows.checks.is_empty() {
         return Ok(());
     }
     let documents = service.configuration();
-    let initial = InitialStatus::derive(&documents, &Stored::read(&service.data_dir)?, &rows)?;
-    let own_dirs = service.own_dirs(&documents).filter(|_| !is_aside);
+    let initial = InitialStatus::derive(&documents, &AgentData::read(&service.data_dir)?, &rows)?;
+    let own_dirs = service.operator_dirs(&documents).filter(|_| !is_aside);
     if own_dirs.is_none() && !is_aside {
-        anyhow::ensure!(service.is_started_directly().await?, NO_PLACE);
+        anyhow::ensure!(service.is_started_directly().await?, NO_DIR_REASON);
         let arguments = with_added_dirs(service.arguments.clone())?;
         let line =
             command_line([service.binary.as_str(), "agent"].into_iter().chain(arguments.iter().map(String::as_str)));
         system::save(&service.start_drop_in(), format!("[Service]\nExecStart=\nExecStart={line}\n"), Readers::All)?;
         systemctl(&["daemon-reload"]).await?;
     }
-    saved_checks::save(&service.data_dir, &initial.stored)?;
+    saved_checks::save(&service.data_dir, &initial.stored_ids)?;
     let [first, last] = own_dirs.unwrap_or_else(|| ADDED_DIRS.map(PathBuf::from));
     service.save_settings(&first.join(START_FILES[0]), &vec![("checks".to_owned(), Value::List(initial.checks))])?;
     service.save_settings(&last.join(START_FILES[1]), &vec![("services".to_owned(), Value::List(initial.services))])
@@ -133,14 +133,14 @@ pub(crate) async fn write(host: &Installation, konsul: &Client, is_aside: bool) 
 /// Describes the checks that cannot keep their status at the end of `back`.
 pub(crate) async fn forecast(host: &Installation, konsul: &Client) -> anyhow::Result<Vec<String>> {
     let service = &host.service;
-    let rows = of_konsul(konsul).await?;
+    let rows = konsul_definitions(konsul).await?;
     let mut documents = service.configuration();
-    let initial = InitialStatus::derive(&documents, &Stored::read(&service.data_dir)?, &rows)?;
+    let initial = InitialStatus::derive(&documents, &AgentData::read(&service.data_dir)?, &rows)?;
     let mut lost: Vec<String> =
-        initial.lost.iter().map(|id| format!("the check {id}, which Konsul does not run in this form")).collect();
+        initial.lost_ids.iter().map(|id| format!("the check {id}, which Konsul does not run in this form")).collect();
     let has_healthy = rows.checks.iter().any(|row| row.check.status != "critical");
-    if has_healthy && service.own_dirs(&documents).is_none() && !service.is_started_directly().await? {
-        lost.push(format!("all checks, because {NO_PLACE}"));
+    if has_healthy && service.operator_dirs(&documents).is_none() && !service.is_started_directly().await? {
+        lost.push(format!("all checks, because {NO_DIR_REASON}"));
     }
     // Consul reads `-hcl` after all files.
     documents.retain(|it| it.origin == configuration::COMMAND_LINE);
@@ -153,7 +153,7 @@ pub(crate) async fn forecast(host: &Installation, konsul: &Client) -> anyhow::Re
 }
 
 /// Removes the start files, which would hide later changes of the operator's files, and gives Consul the files of its checks again.
-async fn withdraw(service: &Service) -> anyhow::Result<()> {
+async fn remove_start_files(service: &Service) -> anyhow::Result<()> {
     service.start_files().iter().try_for_each(|path| system::remove(path))?;
     saved_checks::restore(&service.data_dir)?;
     if service.start_drop_in().exists() {
@@ -166,7 +166,7 @@ async fn withdraw(service: &Service) -> anyhow::Result<()> {
 /// Removes all that was added for a start. Consul has ended, or has started completely.
 pub(crate) async fn remove(host: &Installation) -> anyhow::Result<()> {
     let data_dir = &host.service.data_dir;
-    withdraw(&host.service).await?;
+    remove_start_files(&host.service).await?;
     saved_checks::discard(data_dir, &saved_checks::list(data_dir)?)
 }
 
@@ -179,10 +179,11 @@ pub(crate) fn remove_copies() -> anyhow::Result<()> {
 }
 
 /// Ends a start. A check that a client has deregistered during it does not get its file again.
-pub(crate) async fn complete(host: &Installation, target: Target) -> anyhow::Result<()> {
+pub(crate) async fn complete_start(host: &Installation, target: Target) -> anyhow::Result<()> {
     let data_dir = &host.service.data_dir;
     let documents = host.service.configuration();
-    let mut services: BTreeSet<String> = Stored::read(data_dir)?.services.into_keys().chain([String::new()]).collect();
+    let mut services: BTreeSet<String> =
+        AgentData::read(data_dir)?.services.into_keys().chain([String::new()]).collect();
     services.extend(definitions::tokens(&documents).into_iter().map(|(id, _)| id.to_owned()));
     let mut visible = BTreeMap::new();
     let mut gone = Vec::new();
@@ -211,10 +212,10 @@ async fn may_read(consul: &Client, node: &str, row: &StoredCheck) -> bool {
 
 /// Starts Consul without the start files if it may have refused them. That has no effect on a running Consul.
 /// Fails if Consul does not start without them either.
-pub(crate) async fn give_up_if_late(host: &Installation) -> anyhow::Result<()> {
+pub(crate) async fn fall_back_if_late(host: &Installation) -> anyhow::Result<()> {
     let written = host.service.start_files().iter().find_map(|path| fs::metadata(path).ok()?.modified().ok());
     if written.is_some_and(|time| time.elapsed().ok().is_none_or(|age| age > START_TIMEOUT)) {
-        withdraw(&host.service).await?;
+        remove_start_files(&host.service).await?;
         host.systemd(UnitAction::StartConsul).await?;
     } else if written.is_none() {
         host.check_consul_has_not_failed().await?;
@@ -227,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_around_consul_is_not_skipped() {
+    fn a_wrapper_script_is_not_bypassed() {
         let direct = "ExecStart=/usr/bin/consul agent $OPTIONS\n";
         assert!(starts_directly(&format!("# /lib/consul.service\n{direct}")));
         assert!(!starts_directly(&format!(

@@ -5,4 +5,4 @@ pub(super) mod registrations;
 pub(super) mod reregistration;
 mod saved_checks;
 pub(super) mod service_files;
-pub(super) mod way_back;
+pub(super) mod write_back;

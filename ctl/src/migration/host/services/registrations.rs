@@ -4,12 +4,12 @@ use crate::{
     client::{ApiRequest, Client, ClientError},
     hcl,
     import::transfer::{self, Report},
-    json::{essence, only, text},
+    json::{select_fields, text, without_empty},
     migration::{
         consul::{
             configuration::Document,
             definitions,
-            stored::{OF_REFUSED_SERVICE, OF_SERVICE, Stored, TtlReport, job_fields},
+            stored::{AgentData, SERVICE_FIELDS, TtlReport, UNSUPPORTED_FIELDS, job_fields},
         },
         host::installation::Installation,
     },
@@ -24,7 +24,7 @@ use std::{
 
 /// A service or a check, by its id. Services sort first, because checks need them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Subject {
+pub(crate) enum RegistrationId {
     Service(String),
     Check(String),
 }
@@ -42,7 +42,7 @@ pub(crate) struct Registration {
 /// The registrations of one agent, in the form of requests to another one.
 #[derive(Debug, Default)]
 pub(crate) struct Registrations {
-    pub(crate) all: BTreeMap<Subject, Registration>,
+    pub(crate) all: BTreeMap<RegistrationId, Registration>,
     /// The last report of each TTL check.
     reports: BTreeMap<String, TtlReport>,
     /// The reasons, by the id of the service; empty: the host.
@@ -53,11 +53,11 @@ pub(crate) struct Registrations {
 #[derive(Debug, Default)]
 pub(crate) struct Copier {
     /// The bodies that the receiver has.
-    pub(crate) registered: BTreeMap<Subject, Value>,
+    pub(crate) registered: BTreeMap<RegistrationId, Value>,
     reported: BTreeMap<String, TtlReport>,
 }
 
-impl Subject {
+impl RegistrationId {
     fn kind(&self) -> &'static str {
         match self {
             Self::Service(_) => "service",
@@ -75,24 +75,24 @@ impl Subject {
     }
 }
 
-impl fmt::Display for Subject {
+impl fmt::Display for RegistrationId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} {}", self.kind(), self.id())
     }
 }
 
 impl Registration {
-    pub(crate) fn of_service(service: &Value) -> Self {
-        let mut body = only(service, &[&OF_SERVICE[..], &OF_REFUSED_SERVICE].concat());
+    pub(crate) fn from_service(service: &Value) -> Self {
+        let mut body = select_fields(service, &[&SERVICE_FIELDS[..], &UNSUPPORTED_FIELDS].concat());
         body["Name"] = service["Service"].clone();
-        Self { body: without_empty(body), ..Self::default() }
+        Self { body: omit_empty_fields(body), ..Self::default() }
     }
 
     /// Returns the services of Consul's files by id. Their bodies contain only tags.
-    pub(crate) fn in_files(documents: &[Document]) -> BTreeMap<String, Self> {
+    pub(crate) fn from_files(documents: &[Document]) -> BTreeMap<String, Self> {
         let services = definitions::blocks(documents, ["service", "services"]).into_iter();
         let one = |(service, (id, token)): (_, (&str, &str))| {
-            let body = json!({ "Tags": hcl::member(service, "tags").map(hcl::Value::texts) });
+            let body = json!({ "Tags": hcl::field(service, "tags").map(hcl::Value::texts) });
             let unknown_fields = definitions::unknown_fields(service);
             (id.to_owned(), Self { body, token: Some(token.to_owned()), unknown_fields })
         };
@@ -100,12 +100,12 @@ impl Registration {
     }
 
     pub(crate) fn is_refused_service(&self) -> bool {
-        OF_REFUSED_SERVICE.iter().any(|field| self.body.get(field).is_some())
+        UNSUPPORTED_FIELDS.iter().any(|field| self.body.get(field).is_some())
     }
 
     /// Returns the service of a check.
-    pub(crate) fn service(&self) -> Subject {
-        Subject::Service(text(&self.body, "ServiceID").to_owned())
+    pub(crate) fn service(&self) -> RegistrationId {
+        RegistrationId::Service(text(&self.body, "ServiceID").to_owned())
     }
 }
 
@@ -113,18 +113,22 @@ impl Registrations {
     fn add_check(&mut self, check: &CheckState, job: Option<&Value>, rest: Registration) {
         let CheckState { id, name, notes, service_id, .. } = check;
         if let Some(job) = job {
-            let mut body = without_empty(json!({ "ID": id, "Name": name, "Notes": notes, "ServiceID": service_id }));
+            let mut body =
+                omit_empty_fields(json!({ "ID": id, "Name": name, "Notes": notes, "ServiceID": service_id }));
             job_fields(job).into_iter().for_each(|(name, value)| body[name] = value);
-            self.all.insert(Subject::Check(id.clone()), Registration { body, ..rest });
+            self.all.insert(RegistrationId::Check(id.clone()), Registration { body, ..rest });
         } else if id == "_node_maintenance" || id.starts_with("_service_maintenance:") {
             self.maintenance.insert(service_id.clone(), notes.clone());
         }
     }
 
-    pub(crate) fn of_konsul(rows: &Definitions) -> Self {
+    pub(crate) fn from_konsul(rows: &Definitions) -> Self {
         let mut own = Self::default();
         for row in &rows.services {
-            own.all.insert(Subject::Service(row.service.id.clone()), Registration::of_service(&json!(row.service)));
+            own.all.insert(
+                RegistrationId::Service(row.service.id.clone()),
+                Registration::from_service(&json!(row.service)),
+            );
         }
         for row in &rows.checks {
             own.add_check(&row.check, row.job.as_ref(), Registration::default());
@@ -135,12 +139,12 @@ impl Registrations {
         own
     }
 
-    pub(crate) fn of_consul(stored: Stored) -> Self {
+    pub(crate) fn from_consul(stored: AgentData) -> Self {
         let mut own = Self { reports: stored.reports, ..Self::default() };
         for (id, row) in stored.services {
-            let body = Registration::of_service(&row.service).body;
+            let body = Registration::from_service(&row.service).body;
             let unknown_fields = row.unknown_fields();
-            own.all.insert(Subject::Service(id), Registration { body, token: Some(row.token), unknown_fields });
+            own.all.insert(RegistrationId::Service(id), Registration { body, token: Some(row.token), unknown_fields });
         }
         for row in stored.checks.into_values() {
             let unknown_fields = row.unknown_fields();
@@ -152,13 +156,15 @@ impl Registrations {
 }
 
 /// Omits the empty fields, which the receiving version may not know.
-fn without_empty(mut body: Value) -> Value {
+fn omit_empty_fields(mut body: Value) -> Value {
     let has_keys = |value: &Value| value.as_object().is_some_and(|it| !it.is_empty());
-    body.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, it| has_keys(it) || essence(it).is_some()));
+    body.as_object_mut()
+        .into_iter()
+        .for_each(|fields| fields.retain(|_, it| has_keys(it) || without_empty(it).is_some()));
     body
 }
 
-pub(crate) async fn of_konsul(konsul: &Client) -> anyhow::Result<Definitions> {
+pub(crate) async fn konsul_definitions(konsul: &Client) -> anyhow::Result<Definitions> {
     Ok(konsul.get("/v1/internal/migration/definitions").await?)
 }
 
@@ -169,12 +175,12 @@ pub(crate) async fn send_as(
     agent: &Client,
 ) -> anyhow::Result<Option<String>> {
     if let Some(token) = token {
-        match transfer::refusal(request, &agent.again().by(Some(token.parse()?))).await {
+        match transfer::try_write(request, &agent.recreate().with_token(Some(token.parse()?))).await {
             Err(error) if error.downcast_ref().and_then(ClientError::status) == Some(403) => {}
             result => return result,
         }
     }
-    transfer::refusal(request, agent).await
+    transfer::try_write(request, agent).await
 }
 
 impl Copier {
@@ -184,30 +190,35 @@ impl Copier {
         installation: &Installation,
         konsul: &Client,
     ) -> anyhow::Result<Vec<String>> {
-        let mut wanted = Registrations::of_consul(Stored::read(&installation.service.data_dir)?);
-        let mut rows = of_konsul(konsul).await?;
+        let mut wanted = Registrations::from_consul(AgentData::read(&installation.service.data_dir)?);
+        let mut rows = konsul_definitions(konsul).await?;
         // `back` has registered these only for their tags.
         for row in rows.services.iter().filter(|row| row.is_in_file && row.service.enable_tag_override) {
-            wanted.all.remove(&Subject::Service(row.service.id.clone()));
+            wanted.all.remove(&RegistrationId::Service(row.service.id.clone()));
         }
         // The coordinator names proxies as losses of the mesh.
         let proxies = wanted.all.iter().filter(|(_, it)| it.body.get("Kind").is_some());
-        let proxies: BTreeSet<Subject> = proxies.map(|(subject, _)| subject.clone()).collect();
+        let proxies: BTreeSet<RegistrationId> = proxies.map(|(subject, _)| subject.clone()).collect();
         wanted.all.retain(|subject, it| !proxies.contains(subject) && !proxies.contains(&it.service()));
         // Consul keeps the last report of a check that was removed from its files.
         let of_ttl: BTreeSet<&String> =
             rows.checks.iter().filter(|row| row.is_ttl()).map(|row| &row.check.id).collect();
-        wanted.reports.retain(|id, _| of_ttl.contains(id) || wanted.all.contains_key(&Subject::Check(id.clone())));
+        wanted
+            .reports
+            .retain(|id, _| of_ttl.contains(id) || wanted.all.contains_key(&RegistrationId::Check(id.clone())));
         rows.services.retain(|row| !row.is_in_file);
         rows.checks.retain(|row| !row.is_in_file);
         let mut losses = Vec::new();
         for (subject, it) in &mut wanted.all {
             it.token = None;
-            if matches!(subject, Subject::Service(_)) && !it.unknown_fields.is_empty() && !it.is_refused_service() {
+            if matches!(subject, RegistrationId::Service(_))
+                && !it.unknown_fields.is_empty()
+                && !it.is_refused_service()
+            {
                 losses.push(format!("{} of {subject}: Konsul does not support it", it.unknown_fields.join(", ")));
             }
         }
-        losses.extend(self.apply(&wanted, &Registrations::of_konsul(&rows), konsul).await?);
+        losses.extend(self.apply(&wanted, &Registrations::from_konsul(&rows), konsul).await?);
         Ok(losses)
     }
 
@@ -220,10 +231,11 @@ impl Copier {
         let mut report = Report::default();
         let mut send = async |what: String, token: Option<&str>, request: ApiRequest| {
             let refusal = send_as(token, &request, agent).await?;
-            refusal.iter().for_each(|why| report.leave(&what, why));
+            refusal.iter().for_each(|why| report.record_loss(&what, why));
             anyhow::Ok(refusal.is_none())
         };
-        let is_gone = |subject: &Subject| existing.all.contains_key(subject) && !wanted.all.contains_key(subject);
+        let is_gone =
+            |subject: &RegistrationId| existing.all.contains_key(subject) && !wanted.all.contains_key(subject);
         // A service takes its checks with it. Without them, it would be healthy for a moment.
         for (subject, _) in existing.all.iter().filter(|(subject, it)| is_gone(subject) && !is_gone(&it.service())) {
             let path = ApiPath::below(&format!("/v1/agent/{}/deregister/", subject.kind()), subject.id());
@@ -248,15 +260,15 @@ impl Copier {
         }
         for id in wanted.maintenance.keys().chain(existing.maintenance.keys()) {
             let differs = wanted.maintenance.contains_key(id) != existing.maintenance.contains_key(id);
-            if differs && !is_gone(&Subject::Service(id.clone())) {
-                send("a maintenance".to_owned(), None, maintenance(id, wanted)).await?;
+            if differs && !is_gone(&RegistrationId::Service(id.clone())) {
+                send("a maintenance".to_owned(), None, maintenance_request(id, wanted)).await?;
             }
         }
         Ok(report.left)
     }
 }
 
-pub(crate) fn maintenance(service_id: &str, wanted: &Registrations) -> ApiRequest {
+pub(crate) fn maintenance_request(service_id: &str, wanted: &Registrations) -> ApiRequest {
     let reason = wanted.maintenance.get(service_id);
     let path = match service_id {
         "" => ApiPath::new("/v1/agent/maintenance"),
@@ -287,7 +299,7 @@ mod tests {
         ] {
             fs::write(dir.path().join(name), row.to_string()).unwrap();
         }
-        let found = Registrations::of_consul(Stored::read(dir.path()).unwrap());
+        let found = Registrations::from_consul(AgentData::read(dir.path()).unwrap());
         let expected = [
             json!({ "ID": "w", "Name": "web", "Port": 80 }),
             json!({ "ID": "c", "Name": "n", "ServiceID": "w", "TTL": "5ns" }),

@@ -2,7 +2,7 @@
 //!
 //! Hard links keep the owner, appear atomically, and never replace a newer registration.
 
-use crate::migration::consul::stored::{SAVED_CHECKS, StoredCheck, rows};
+use crate::migration::consul::stored::{SAVED_CHECKS_DIR, StoredCheck, read_files};
 use anyhow::Context as _;
 use rustix::{
     fs::{AtFlags, CWD, Mode, OFlags, fsync, linkat, mkdirat, openat, unlinkat},
@@ -14,17 +14,17 @@ use std::{collections::BTreeSet, ffi::OsString, os::fd::OwnedFd, path::Path};
 fn open(data_dir: &Path) -> rustix::io::Result<[OwnedFd; 2]> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let checks = openat(CWD, data_dir.join("checks"), flags, Mode::empty())?;
-    unless_existing(mkdirat(&checks, SAVED_CHECKS, Mode::RWXU))?;
-    let saved = openat(&checks, SAVED_CHECKS, flags, Mode::empty())?;
+    ignore_existing(mkdirat(&checks, SAVED_CHECKS_DIR, Mode::RWXU))?;
+    let saved = openat(&checks, SAVED_CHECKS_DIR, flags, Mode::empty())?;
     Ok([checks, saved])
 }
 
-fn unless_existing(result: rustix::io::Result<()>) -> rustix::io::Result<()> {
+fn ignore_existing(result: rustix::io::Result<()>) -> rustix::io::Result<()> {
     if result == Err(Errno::EXIST) { Ok(()) } else { result }
 }
 
 /// Changes each of these files, given `checks` and the directory in it. Removes the latter if it is then empty.
-fn change(
+fn for_each_file(
     data_dir: &Path,
     files: &[(OsString, StoredCheck)],
     one: impl Fn(&[OwnedFd; 2], &OsString) -> rustix::io::Result<()>,
@@ -33,49 +33,52 @@ fn change(
         return Ok(());
     }
     let changed = open(data_dir).and_then(|dirs| {
-        files.iter().try_for_each(|(name, _)| unless_existing(one(&dirs, name)))?;
+        files.iter().try_for_each(|(name, _)| ignore_existing(one(&dirs, name)))?;
         fsync(&dirs[1])?;
         // This fails while it has files.
-        unlinkat(&dirs[0], SAVED_CHECKS, AtFlags::REMOVEDIR).ok();
+        unlinkat(&dirs[0], SAVED_CHECKS_DIR, AtFlags::REMOVEDIR).ok();
         fsync(&dirs[0])
     });
     changed.with_context(|| format!("keep the checks in {}", data_dir.display()))
 }
 
 pub(super) fn list(data_dir: &Path) -> anyhow::Result<Vec<(OsString, StoredCheck)>> {
-    rows(&data_dir.join("checks").join(SAVED_CHECKS))
+    read_files(&data_dir.join("checks").join(SAVED_CHECKS_DIR))
 }
 
 pub(super) fn save(data_dir: &Path, ids: &BTreeSet<String>) -> anyhow::Result<()> {
-    let mut files = rows::<StoredCheck>(&data_dir.join("checks"))?;
+    let mut files = read_files::<StoredCheck>(&data_dir.join("checks"))?;
     files.retain(|(_, row)| ids.contains(&row.check.id));
-    change(data_dir, &files, |[checks, saved], name| linkat(checks, name, saved, name, AtFlags::empty()))
+    for_each_file(data_dir, &files, |[checks, saved], name| linkat(checks, name, saved, name, AtFlags::empty()))
 }
 
 /// Gives Consul the saved files again. They also stay saved.
 pub(super) fn restore(data_dir: &Path) -> anyhow::Result<()> {
-    change(data_dir, &list(data_dir)?, |[checks, saved], name| linkat(saved, name, checks, name, AtFlags::empty()))
+    for_each_file(data_dir, &list(data_dir)?, |[checks, saved], name| {
+        linkat(saved, name, checks, name, AtFlags::empty())
+    })
 }
 
 pub(super) fn discard(data_dir: &Path, files: &[(OsString, StoredCheck)]) -> anyhow::Result<()> {
-    change(data_dir, files, |[_, saved], name| unlinkat(saved, name, AtFlags::empty()))
+    for_each_file(data_dir, files, |[_, saved], name| unlinkat(saved, name, AtFlags::empty()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::migration::consul::stored::Stored;
+    use crate::migration::consul::stored::AgentData;
     use serde_json::json;
     use std::fs;
 
     #[test]
-    fn deleted_files_stay_known_and_return_without_replacing_newer_ones() {
+    fn deleted_check_files_are_restored_without_replacing_newer_ones() {
         let dir = tempfile::tempdir().unwrap();
         let checks = dir.path().join("checks");
         let register = |id: &str, token: &str| {
             fs::write(checks.join(id), json!({ "Check": { "CheckID": id }, "Token": token }).to_string()).unwrap();
         };
-        let tokens = || Stored::read(dir.path()).unwrap().checks.into_values().map(|it| it.token).collect::<Vec<_>>();
+        let tokens =
+            || AgentData::read(dir.path()).unwrap().checks.into_values().map(|it| it.token).collect::<Vec<_>>();
         fs::create_dir(&checks).unwrap();
         for id in ["a", "b"] {
             register(id, "old");
@@ -87,6 +90,6 @@ mod tests {
         restore(dir.path()).unwrap();
         discard(dir.path(), &list(dir.path()).unwrap()).unwrap();
         assert_eq!(tokens(), ["old", "new"]);
-        assert!(!checks.join(SAVED_CHECKS).exists());
+        assert!(!checks.join(SAVED_CHECKS_DIR).exists());
     }
 }

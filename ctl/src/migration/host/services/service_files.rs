@@ -34,7 +34,7 @@ pub(crate) const FILE: &str = "/etc/konsul/services.d/from-consul.json";
 /// The daemon connects to this socket at each request for a reload.
 pub(crate) const SOCKET: &str = "/run/konsul/migrate.sock";
 const LAST_CONVERSION: &str = "service-files.json";
-const LISTS: [&str; 2] = ["services", "checks"];
+const DEFINITION_LISTS: [&str; 2] = ["services", "checks"];
 
 /// The result of a conversion. The next one recognizes the operator's changes by it.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -47,21 +47,21 @@ struct Conversion {
 }
 
 impl Conversion {
-    fn of(written: Value, documents: &[Document]) -> Self {
+    fn from_documents(written: Value, documents: &[Document]) -> Self {
         let mut settings = BTreeMap::<_, Vec<_>>::new();
         for (name, value) in documents.iter().flat_map(|it| it.settings.iter().flatten()) {
             settings.entry(name.to_lowercase()).or_default().push(value.json());
         }
         settings.retain(|name, _| !["service", "check"].contains(&name.trim_end_matches('s')));
-        Self { written, settings, omitted: definitions::omitted(documents).collect() }
+        Self { written, settings, omitted: definitions::omitted_parts(documents).collect() }
     }
 
     fn last() -> Option<Self> {
-        read(&system::own(LAST_CONVERSION))
+        read(&system::state_path(LAST_CONVERSION))
     }
 
     fn record(&self) -> anyhow::Result<()> {
-        system::save(&system::own(LAST_CONVERSION), serde_json::to_vec(self)?, Readers::Root)
+        system::save(&system::state_path(LAST_CONVERSION), serde_json::to_vec(self)?, Readers::Root)
     }
 
     fn write(&self) -> anyhow::Result<()> {
@@ -85,7 +85,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
 
-fn unreadable(documents: &[Document]) -> Vec<String> {
+fn read_errors(documents: &[Document]) -> Vec<String> {
     documents.iter().filter_map(|it| Some(format!("read {}: {}", it.origin, it.settings.as_ref().err()?))).collect()
 }
 
@@ -99,16 +99,16 @@ fn refusal(content: &Value) -> anyhow::Result<Option<String>> {
     let mut config = Config::default();
     // The name of the host need not be valid.
     config.set("node.name", "draft", "this check");
-    Ok(validation::mistakes(config, content)?.map(|why| why.replace("konsuld: services.json:1: ", "")))
+    Ok(validation::config_errors(config, content)?.map(|why| why.replace("konsuld: services.json:1: ", "")))
 }
 
 /// Returns the content that the daemon accepts, and the mistakes. A refused definition keeps the form that it has in `previous`.
-fn accepted(
+fn accepted_content(
     mut wanted: Value,
     previous: &Value,
     refusal: impl Fn(&Value) -> anyhow::Result<Option<String>>,
 ) -> anyhow::Result<(Value, Vec<String>)> {
-    for list in LISTS {
+    for list in DEFINITION_LISTS {
         // As in Consul, the last definition of an id applies.
         let all = elements(&wanted, list);
         let is_last = |(at, one): &(usize, &Value)| all[at + 1..].iter().all(|later| id(later) != id(one));
@@ -119,7 +119,7 @@ fn accepted(
         return Ok((wanted, mistakes));
     }
     let mut kept = json!({ "services": [], "checks": [] });
-    for list in LISTS {
+    for list in DEFINITION_LISTS {
         for definition in elements(&wanted, list) {
             let before = elements(previous, list).iter().find(|it| id(it) == id(definition) && *it != definition);
             for candidate in std::iter::once(definition).chain(before) {
@@ -136,15 +136,15 @@ fn accepted(
     Ok((kept, mistakes))
 }
 
-async fn checked(wanted: Value, previous: Value) -> anyhow::Result<(Value, Vec<String>)> {
-    tokio::task::spawn_blocking(move || accepted(wanted, &previous, refusal)).await?
+async fn validate_content(wanted: Value, previous: Value) -> anyhow::Result<(Value, Vec<String>)> {
+    tokio::task::spawn_blocking(move || accepted_content(wanted, &previous, refusal)).await?
 }
 
 /// Follows Consul's files before the switch.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceFiles {
     /// The definitions and the settings at the last copy.
-    seen: Option<Value>,
+    last_copied: Option<Value>,
     /// The definitions that Konsul refuses, with the reasons.
     pub(crate) refusals: Vec<String>,
 }
@@ -153,61 +153,62 @@ impl ServiceFiles {
     /// Gives Konsul the definitions that Consul's files have now.
     pub(crate) async fn copy(&mut self, host: &Installation, konsul: &Client) -> anyhow::Result<()> {
         let documents = host.service.configuration();
-        if let Some(why) = unreadable(&documents).pop() {
+        if let Some(why) = read_errors(&documents).pop() {
             bail!(why);
         }
-        let mut conversion = Conversion::of(definitions::file(&documents), &documents);
+        let mut conversion = Conversion::from_documents(definitions::services_file(&documents), &documents);
         let seen = Some(json!(conversion));
-        if self.seen == seen {
+        if self.last_copied == seen {
             return Ok(());
         }
-        (conversion.written, self.refusals) = checked(conversion.written, Value::Null).await?;
+        (conversion.written, self.refusals) = validate_content(conversion.written, Value::Null).await?;
         // Consul is in charge, so its files apply. `back` has named the edits as a loss.
         if conversion.would_overwrite_edits(Conversion::last().as_ref()) {
             fs::rename(FILE, format!("{FILE}.edited")).with_context(|| format!("rename {FILE}"))?;
         }
         conversion.write()?;
-        let refusal = transfer::refusal(&ApiRequest::put("/v1/agent/reload"), konsul).await?;
+        let refusal = transfer::try_write(&ApiRequest::put("/v1/agent/reload"), konsul).await?;
         self.refusals.extend(refusal.map(|why| format!("the definitions in {FILE}: {why}")));
-        self.seen = seen;
+        self.last_copied = seen;
         Ok(())
     }
 }
 
 /// Returns whether Konsul's file has edits that Consul's files lack. Fails if Consul could not start with those.
 pub(crate) fn has_edits(documents: &[Document]) -> anyhow::Result<bool> {
-    if let Some(why) = unreadable(documents).pop() {
+    if let Some(why) = read_errors(documents).pop() {
         bail!(why);
     }
-    Ok(Conversion::of(definitions::file(documents), documents).would_overwrite_edits(Conversion::last().as_ref()))
+    Ok(Conversion::from_documents(definitions::services_file(documents), documents)
+        .would_overwrite_edits(Conversion::last().as_ref()))
 }
 
 /// Version 0.4.0 did not record its conversions. Its file counts as unedited if it still agrees with Consul's files.
-pub(crate) fn adopt(host: &Installation) -> anyhow::Result<()> {
+pub(crate) fn adopt_legacy_file(host: &Installation) -> anyhow::Result<()> {
     let documents = host.service.configuration();
-    let unedited = read::<Value>(Path::new(FILE)).filter(|found| *found == definitions::file(&documents));
-    let conversion = Conversion::of(unedited.unwrap_or_default(), &documents);
+    let unedited = read::<Value>(Path::new(FILE)).filter(|found| *found == definitions::services_file(&documents));
+    let conversion = Conversion::from_documents(unedited.unwrap_or_default(), &documents);
     if Conversion::last().is_none() { conversion.record() } else { Ok(()) }
 }
 
 /// Converts the files after the switch. Returns their mistakes.
 async fn reload(host: &Installation) -> anyhow::Result<Vec<String>> {
     let documents = host.service.configuration();
-    let mut mistakes = unreadable(&documents);
+    let mut mistakes = read_errors(&documents);
     let is_complete = mistakes.is_empty();
     ensure!(
         !is_complete || configuration::text(&documents, "data_dir").is_some(),
         "the configuration of Consul was removed, so its services stay as they are; run `sudo konsulctl migrate finish`"
     );
     let last = Conversion::last().unwrap_or_default();
-    let mut wanted = definitions::file(&documents);
+    let mut wanted = definitions::services_file(&documents);
     // A definition that is missing may be in the file that cannot be read.
-    for list in LISTS.into_iter().filter(|_| !is_complete) {
+    for list in DEFINITION_LISTS.into_iter().filter(|_| !is_complete) {
         wanted[list] = elements(&last.written, list).iter().chain(elements(&wanted, list)).cloned().collect();
     }
-    let (written, refusals) = checked(wanted, last.written.clone()).await?;
+    let (written, refusals) = validate_content(wanted, last.written.clone()).await?;
     mistakes.extend(refusals);
-    let mut conversion = Conversion::of(written, &documents);
+    let mut conversion = Conversion::from_documents(written, &documents);
     if !is_complete {
         conversion.settings.clone_from(&last.settings);
         conversion.omitted.extend(last.omitted.clone());
@@ -251,12 +252,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_definition_keeps_its_previous_form_and_costs_no_other() {
+    fn a_refused_definition_keeps_its_previous_form_and_affects_no_other() {
         let service = |name: &str, port: i32| json!({ "name": name, "port": port });
         let previous = json!({ "services": [service("a", 1), service("deleted", 1)] });
         let wanted = json!({ "services": [service("a", -1), service("b", 1), service("b", 2), service("c", -1)] });
         let refusal = |content: &Value| Ok(content.to_string().contains("-1").then(|| "port".to_owned()));
-        let (kept, mistakes) = accepted(wanted, &previous, refusal).unwrap();
+        let (kept, mistakes) = accepted_content(wanted, &previous, refusal).unwrap();
         assert_eq!(kept, json!({ "services": [service("a", 1), service("b", 2)], "checks": [] }));
         assert_eq!(mistakes, ["service a in Consul's files: port", "service c in Consul's files: port"]);
     }

@@ -2,9 +2,9 @@
 
 use super::world::{Process, System, World};
 use crate::migration::{
-    consul::raft::Raft,
+    consul::raft::RaftStatus,
     loss::{LossKind, Losses},
-    record::{Dependencies, Ending, Record, Report, Reports, State, Step},
+    record::{Dependencies, FinishPhase, Record, Report, Reports, State, Step},
     seam::{ClusterCopy, ClusterEffects, Effect, HostEffects, Marker, SetupEffects, SetupStep, Target, Task},
 };
 use anyhow::{bail, ensure};
@@ -20,7 +20,7 @@ use tokio::{sync::Notify, time::timeout};
 type EventFilter = fn(Event) -> bool;
 
 /// Lets each other host take one effect.
-async fn take_turns() {
+async fn yield_to_hosts() {
     let mut has_waited = false;
     poll_fn(|context| {
         if std::mem::replace(&mut has_waited, true) {
@@ -62,11 +62,11 @@ pub(super) enum Event {
 pub(super) struct Simulation {
     pub(super) world: RefCell<World>,
     /// The fault, and the number of effects before it.
-    pub(super) countdown: Cell<Option<(Fault, usize)>>,
+    pub(super) fault_countdown: Cell<Option<(Fault, usize)>>,
     /// The effects since the countdown began, each with its host.
     pub(super) trace: RefCell<Vec<(usize, Event)>>,
     /// A planted bug: these effects are silently left out.
-    pub(super) omits: Cell<Option<EventFilter>>,
+    pub(super) omitted_effects: Cell<Option<EventFilter>>,
     /// Whether the next last pass finds a loss, so that the attempt fails as late as possible. The countdown waits for that.
     pub(super) has_late_loss: Cell<bool>,
     /// For each host: ends its process.
@@ -92,16 +92,16 @@ impl Node<'_> {
         event: Event,
         change: impl FnOnce(&mut World) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        take_turns().await;
+        yield_to_hosts().await;
         let simulation = self.simulation;
-        let countdown = simulation.countdown.get().filter(|_| !simulation.has_late_loss.get());
+        let countdown = simulation.fault_countdown.get().filter(|_| !simulation.has_late_loss.get());
         if let Some((fault, left)) = countdown {
-            simulation.countdown.set(left.checked_sub(1).map(|left| (fault, left)));
+            simulation.fault_countdown.set(left.checked_sub(1).map(|left| (fault, left)));
         }
         simulation.trace.borrow_mut().extend(countdown.map(|_| (self.id, event)));
         let fault = countdown.filter(|(_, left)| *left == 0).map(|(fault, _)| fault);
         ensure!(fault != Some(Fault::Error), "injected");
-        let is_omitted = simulation.omits.get().is_some_and(|omits| omits(event));
+        let is_omitted = simulation.omitted_effects.get().is_some_and(|omits| omits(event));
         let result = if is_omitted { Ok(T::default()) } else { change(&mut simulation.world.borrow_mut()) };
         simulation.world.borrow_mut().advance();
         match fault {
@@ -133,7 +133,7 @@ impl Node<'_> {
     }
 
     fn is_consul_at(&self, target: Target, world: &World) -> bool {
-        world.hosts[self.id].consul == if target == Target::Owner { Process::OnOwnPorts } else { Process::Aside }
+        world.hosts[self.id].consul == if target == Target::PortOwner { Process::OnOwnPorts } else { Process::Aside }
     }
 }
 
@@ -155,18 +155,18 @@ impl HostEffects for Node<'_> {
             if task == Task::CopyRegistrationsToKonsul {
                 self.reach_konsul(world)?;
                 if world.hosts[self.id].disk.markers.contains(&Marker::KonsulServes) {
-                    world.violate("outdated registrations replace those of clients");
+                    world.record_violation("outdated registrations replace those of clients");
                 }
             }
             if task == Task::CopyRegistrationsToConsul && world.hosts[self.id].disk.has_queued_registration {
-                world.violate("a queued registration is lost");
+                world.record_violation("a queued registration is lost");
             }
             Ok(Losses::default())
         };
         self.effect(Event::Task(task), run).await
     }
 
-    async fn finish(&mut self, _ending: Ending) -> anyhow::Result<Dependencies> {
+    async fn finish(&mut self, _ending: FinishPhase) -> anyhow::Result<Dependencies> {
         Ok(Dependencies::default())
     }
 
@@ -198,7 +198,7 @@ impl ClusterEffects for Node<'_> {
 
     fn warn(&self, _text: &str) {}
 
-    async fn record(&self, seen: u64, wait: Duration) -> anyhow::Result<Record> {
+    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<Record> {
         self.read(|world| self.reach_konsul(world))?;
         if self.read(|world| world.record.index) == seen {
             timeout(wait, self.simulation.record_changes.notified()).await.ok();
@@ -224,7 +224,7 @@ impl ClusterEffects for Node<'_> {
         self.read(|world| self.reach_konsul(world).map(|()| world.reports.clone()))
     }
 
-    async fn prepared(&self) -> anyhow::Result<Reports> {
+    async fn prepared_hosts(&self) -> anyhow::Result<Reports> {
         self.reports().await
     }
 
@@ -237,16 +237,16 @@ impl ClusterEffects for Node<'_> {
         self.effect(Event::WriteReport, write).await
     }
 
-    async fn raft(&self, target: Target, _state: &State) -> anyhow::Result<Raft> {
+    async fn raft_status(&self, target: Target, _state: &State) -> anyhow::Result<RaftStatus> {
         let world = self.simulation.world.borrow();
         ensure!(self.is_consul_at(target, &world), "Consul does not listen there");
-        let index = world.in_consul;
-        Ok(Raft {
+        let index = world.consul_writes;
+        Ok(RaftStatus {
             is_leader: world.leader == self.id,
             term: world.term,
             last_index: index,
             applied_index: index,
-            is_settled: true,
+            is_applied: true,
         })
     }
 
@@ -259,46 +259,46 @@ impl ClusterEffects for Node<'_> {
     }
 
     async fn copy_to_konsul(&self, _state: State, _hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy> {
-        Ok(CopyTo(System::Konsul, self))
+        Ok(SimulatedCopy(System::Konsul, self))
     }
 
     async fn copy_to_consul(&self, _state: State, _hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy> {
-        Ok(CopyTo(System::Consul, self))
+        Ok(SimulatedCopy(System::Consul, self))
     }
 }
 
-struct CopyTo<'n>(System, &'n Node<'n>);
+struct SimulatedCopy<'n>(System, &'n Node<'n>);
 
-impl CopyTo<'_> {
-    async fn pass(&self, event: Event) -> anyhow::Result<Losses> {
+impl SimulatedCopy<'_> {
+    async fn run_pass(&self, event: Event) -> anyhow::Result<Losses> {
         let Self(destination, node) = *self;
         let copy = |world: &mut World| {
             node.reach_konsul(world)?;
             ensure!(world.hosts[node.id].consul != Process::Stopped, "Consul does not listen there");
             if destination == System::Konsul {
-                world.in_konsul = world.in_consul;
+                world.konsul_writes = world.consul_writes;
             } else {
                 ensure!(world.has_majority(System::Consul), "no leader");
-                world.in_consul = world.in_konsul;
+                world.consul_writes = world.konsul_writes;
             }
             let is_lost = event == Event::LastPass && node.simulation.has_late_loss.take();
-            Ok(Losses::of(LossKind::Keys, is_lost.then(|| "a key".to_owned())))
+            Ok(Losses::with_kind(LossKind::Keys, is_lost.then(|| "a key".to_owned())))
         };
         node.effect(event, copy).await
     }
 }
 
-impl ClusterCopy for CopyTo<'_> {
+impl ClusterCopy for SimulatedCopy<'_> {
     async fn check(&mut self, _reports: &Reports) -> anyhow::Result<Losses> {
         Ok(Losses::default())
     }
 
     async fn first_pass(&mut self) -> anyhow::Result<Losses> {
-        self.pass(Event::FirstPass).await
+        self.run_pass(Event::FirstPass).await
     }
 
     async fn last_pass(&mut self) -> anyhow::Result<Losses> {
-        self.pass(Event::LastPass).await
+        self.run_pass(Event::LastPass).await
     }
 
     async fn conclude(&mut self) -> anyhow::Result<()> {
@@ -311,7 +311,7 @@ impl SetupEffects for Node<'_> {
         self.read(|world| world.hosts[self.id].disk.is_installed)
     }
 
-    async fn take(&mut self, step: SetupStep) -> anyhow::Result<()> {
+    async fn run_step(&mut self, step: SetupStep) -> anyhow::Result<()> {
         let take = |world: &mut World| {
             let host = &mut world.hosts[self.id];
             match step {

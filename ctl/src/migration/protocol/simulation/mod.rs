@@ -8,7 +8,7 @@ mod world;
 
 use crate::migration::{
     loss::LossKind,
-    record::{Consent, Progress, Report, State, Step},
+    record::{AcceptedLosses, Progress, Report, State, Step},
     seam::{Effect, Marker},
 };
 use effects::{Event, Fault, Node, Simulation};
@@ -20,17 +20,17 @@ use world::{System, World};
 /// As in the unit of the service.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
 /// A host that has lost power returns before or after the others give up on it.
-const SHORT_OUTAGE: Duration = Duration::from_secs(1);
-const LONG_OUTAGE: Duration = Duration::from_secs(20);
+const SHORT_OUTAGE_TIME: Duration = Duration::from_secs(1);
+const LONG_OUTAGE_TIME: Duration = Duration::from_secs(20);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const FAULTS: [(Fault, Duration); 6] = [
     (Fault::Error, Duration::ZERO),
     (Fault::LostResponse, Duration::ZERO),
     (Fault::Kill, Duration::ZERO),
-    (Fault::PowerCut, SHORT_OUTAGE),
-    (Fault::PowerCut, LONG_OUTAGE),
-    (Fault::Blackout, SHORT_OUTAGE),
+    (Fault::PowerCut, SHORT_OUTAGE_TIME),
+    (Fault::PowerCut, LONG_OUTAGE_TIME),
+    (Fault::Blackout, SHORT_OUTAGE_TIME),
 ];
 
 type Outcome<T = ()> = Result<T, &'static str>;
@@ -49,7 +49,7 @@ struct Scenario {
     command: Command,
     /// Whether it is refused at its end, so that faults also meet the return of the hosts.
     is_refused: bool,
-    omits: Option<fn(Event) -> bool>,
+    omitted_effects: Option<fn(Event) -> bool>,
 }
 
 impl Simulation {
@@ -79,7 +79,7 @@ impl Simulation {
         loop {
             let process = async {
                 if is_prepared(id) {
-                    super::follow(node.clone(), &node, report.clone()).await.ok();
+                    super::run_host(node.clone(), &node, report.clone()).await.ok();
                 } else if (0..id).all(is_prepared) {
                     super::prepare(&mut node.clone(), &mut node.clone(), &node, &report).await.ok();
                 }
@@ -100,7 +100,7 @@ impl Simulation {
     }
 
     /// Waits until all hosts have completed a lasting step, and returns it.
-    async fn settled(&self) -> Outcome<Step> {
+    async fn wait_until_settled(&self) -> Outcome<Step> {
         let end = Instant::now() + RECOVERY_TIMEOUT;
         while Instant::now() < end {
             sleep(POLL_INTERVAL).await;
@@ -109,7 +109,7 @@ impl Simulation {
             let state = &world.record.state;
             let done = world.reports.values().filter(|report| *report.progress_in(state) == Progress::Done);
             let system = if state.step == Step::Switched { System::Konsul } else { System::Consul };
-            if !state.step.is_of_attempt() && done.count() == world.hosts.len() && world.is_served_by(system) {
+            if !state.step.is_transient() && done.count() == world.hosts.len() && world.is_served_by(system) {
                 return Ok(state.step);
             }
         }
@@ -123,22 +123,22 @@ impl Simulation {
             let first = if goal == Step::Switched { Step::Copying } else { Step::StartingConsul };
             world.record.state = State {
                 has_one_server: world.servers(System::Consul).count() == 1,
-                consent: Consent { accepts_losses: false, accepted_kinds: accepted.iter().copied().collect() },
+                consent: AcceptedLosses { accepts_losses: false, accepted_kinds: accepted.iter().copied().collect() },
                 ..world.record.state.next_attempt(first, &world.hosts[world.leader].name)
             };
             world.record.index += 1;
             self.record_changes.notify_waiters();
         }
-        self.settled().await
+        self.wait_until_settled().await
     }
 
     /// Returns the hosts as the commands before that of the scenario leave them.
     fn world_before(scenario: Scenario) -> World {
         let simulation = Self::new(World::new(scenario.servers));
-        simulation.omits.set(scenario.omits);
+        simulation.omitted_effects.set(scenario.omitted_effects);
         simulation.run(Duration::ZERO, async {
             if scenario.command != Command::Prepare {
-                simulation.settled().await.unwrap();
+                simulation.wait_until_settled().await.unwrap();
             }
             if scenario.command == Command::Back {
                 assert_eq!(simulation.attempt(Step::Switched, &[]).await, Ok(Step::Switched));
@@ -148,11 +148,11 @@ impl Simulation {
     }
 
     /// Runs the command of the scenario with a fault, and repeats it. Returns whether the fault has happened.
-    async fn operate(&self, scenario: Scenario, countdown: (Fault, usize)) -> Outcome<bool> {
-        self.countdown.set(Some(countdown));
+    async fn run_scenario(&self, scenario: Scenario, countdown: (Fault, usize)) -> Outcome<bool> {
+        self.fault_countdown.set(Some(countdown));
         self.has_late_loss.set(scenario.is_refused);
         self.attempt(if scenario.command == Command::Switch { Step::Switched } else { Step::Prepared }, &[]).await?;
-        let has_happened = self.countdown.take().is_none();
+        let has_happened = self.fault_countdown.take().is_none();
         let goal = if scenario.command == Command::Back { Step::Prepared } else { Step::Switched };
         if self.attempt(goal, &[]).await? == goal { Ok(has_happened) } else { Err("the repeated command fails") }
     }
@@ -165,8 +165,8 @@ fn explore(scenario: Scenario) -> impl Iterator<Item = String> {
         let mut effects = 0;
         loop {
             let simulation = Simulation::new(world.clone());
-            simulation.omits.set(scenario.omits);
-            match simulation.run(outage, simulation.operate(scenario, (fault, effects))) {
+            simulation.omitted_effects.set(scenario.omitted_effects);
+            match simulation.run(outage, simulation.run_scenario(scenario, (fault, effects))) {
                 Ok(true) => effects += 1,
                 Ok(false) => return (effects < 20).then(|| format!("{scenario:?} has only {effects} effects")),
                 Err(rule) => {
@@ -182,7 +182,7 @@ fn explore(scenario: Scenario) -> impl Iterator<Item = String> {
 }
 
 fn assert_survives(command: Command, is_refused: bool) {
-    let scenarios = [1, 3].map(|servers| Scenario { servers, command, is_refused, omits: None });
+    let scenarios = [1, 3].map(|servers| Scenario { servers, command, is_refused, omitted_effects: None });
     let broken: Vec<String> = scenarios.into_iter().flat_map(explore).collect();
     assert!(broken.is_empty(), "{}", broken.join("\n\n"));
 }
@@ -215,14 +215,14 @@ fn a_refused_way_back_survives_a_fault_at_each_effect() {
 #[test]
 fn planted_bugs_are_caught() {
     let assert_caught = |command, omits: fn(Event) -> bool, rule: &str| {
-        let found = explore(Scenario { servers: 1, command, is_refused: false, omits: Some(omits) }).next();
+        let found = explore(Scenario { servers: 1, command, is_refused: false, omitted_effects: Some(omits) }).next();
         assert!(found.as_ref().is_some_and(|found| found.starts_with(rule)), "{rule}: {found:?}");
     };
     assert_caught(Command::Switch, |it| it == Event::LastPass, "an acknowledged write is lost");
     assert_caught(Command::Back, |it| it == Event::Host(Effect::Clear(Marker::KonsulServes)), "both systems accept");
     // These two do no harm without a fault.
     assert_caught(Command::Switch, |it| it == Event::Host(Effect::Set(Marker::ConsulGuarded)), "both systems accept");
-    let is_restart_marker = |it| matches!(it, Event::Host(Effect::Set(Marker::KonsulRestarts { .. })));
+    let is_restart_marker = |it| matches!(it, Event::Host(Effect::Set(Marker::KonsulRestarting { .. })));
     assert_caught(Command::Switch, is_restart_marker, "no system serves");
 }
 
@@ -231,7 +231,7 @@ fn a_loss_stops_the_switch_unless_its_own_kind_is_accepted() {
     let simulation = Simulation::new(World::new(1));
     simulation.has_late_loss.set(true);
     simulation.run(Duration::ZERO, async {
-        simulation.settled().await.unwrap();
+        simulation.wait_until_settled().await.unwrap();
         assert_eq!(simulation.attempt(Step::Switched, &[LossKind::Mesh]).await, Ok(Step::Prepared));
         let failure = simulation.world.borrow().record.state.failure.clone().unwrap();
         assert!(failure.ends_with("--accept-losses=keys"), "{failure}");

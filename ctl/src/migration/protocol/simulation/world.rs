@@ -45,7 +45,7 @@ pub(super) struct Host {
     pub(super) is_off: bool,
     pub(super) disk: Disk,
     /// The drop-ins that systemd has read.
-    loaded: BTreeSet<Marker>,
+    loaded_drop_ins: BTreeSet<Marker>,
     pub(super) consul: Process,
     pub(super) konsul: Process,
     pub(super) is_relay_open: bool,
@@ -63,9 +63,9 @@ pub(super) struct World {
     pub(super) leader: usize,
     pub(super) term: u64,
     /// The number of acknowledged writes, and how many of them each system has.
-    acknowledged: u64,
-    pub(super) in_consul: u64,
-    pub(super) in_konsul: u64,
+    acked_writes: u64,
+    pub(super) consul_writes: u64,
+    pub(super) konsul_writes: u64,
     /// The first rule that was broken.
     pub(super) violation: Option<&'static str>,
 }
@@ -76,8 +76,8 @@ impl Host {
     }
 
     fn start_consul(&mut self) {
-        let is_blocked = self.loaded.contains(&Marker::ConsulGuarded) && self.disk.blocked_by.is_some();
-        if self.consul == Process::Stopped && self.loaded.contains(&Marker::ConsulAside) {
+        let is_blocked = self.loaded_drop_ins.contains(&Marker::ConsulGuarded) && self.disk.blocked_by.is_some();
+        if self.consul == Process::Stopped && self.loaded_drop_ins.contains(&Marker::ConsulAside) {
             self.consul = Process::Aside;
         } else if self.consul == Process::Stopped && !is_blocked && self.are_ports_free() {
             self.consul = Process::OnOwnPorts;
@@ -86,7 +86,7 @@ impl Host {
 
     /// A request to one of its sockets starts the service, so the two are one here.
     fn start_konsul(&mut self) -> anyhow::Result<()> {
-        if self.konsul == Process::Stopped && self.loaded.contains(&Marker::KonsulAside) {
+        if self.konsul == Process::Stopped && self.loaded_drop_ins.contains(&Marker::KonsulAside) {
             self.konsul = Process::Aside;
         } else if self.konsul == Process::Stopped {
             ensure!(self.are_ports_free(), "the ports are in use");
@@ -107,7 +107,7 @@ impl Host {
 
     pub(super) fn boot(&mut self) {
         self.is_off = false;
-        self.loaded = self.disk.markers.clone();
+        self.loaded_drop_ins = self.disk.markers.clone();
         if self.disk.is_konsul_enabled || self.disk.is_configured {
             self.start_konsul().unwrap();
         }
@@ -131,7 +131,7 @@ impl Host {
                 ensure!(self.is_relay_open || self.are_ports_free(), "the ports are in use");
                 self.is_relay_open = true;
             }
-            Effect::Relay(RelayAction::Pass(target)) => self.relay_target = Some(target),
+            Effect::Relay(RelayAction::Forward(target)) => self.relay_target = Some(target),
             Effect::Relay(RelayAction::Pause | RelayAction::Freeze) => self.relay_target = None,
             Effect::Relay(RelayAction::CloseStreams | RelayAction::Close) => self.is_relay_open = false,
             Effect::Relay(RelayAction::Drain) | Effect::StartProbe => {}
@@ -141,7 +141,7 @@ impl Host {
 
     fn systemd(&mut self, action: UnitAction) -> anyhow::Result<()> {
         match action {
-            UnitAction::Reload => self.loaded = self.disk.markers.clone(),
+            UnitAction::Reload => self.loaded_drop_ins = self.disk.markers.clone(),
             UnitAction::KillConsul | UnitAction::StopConsul => self.consul = Process::Stopped,
             UnitAction::StartConsul => self.start_consul(),
             UnitAction::EnableConsul => self.disk.is_consul_disabled = false,
@@ -199,8 +199,8 @@ impl World {
             let disk = &host.disk;
             let lasts =
                 [disk.is_consul_disabled, disk.blocked_by.is_some(), disk.are_watches_enabled] == [is_konsul; 3];
-            let is_clean =
-                !host.loaded.contains(&Marker::ConsulAside) && !host.loaded.contains(&Marker::ConsulStaysKilled);
+            let is_clean = !host.loaded_drop_ins.contains(&Marker::ConsulAside)
+                && !host.loaded_drop_ins.contains(&Marker::ConsulStaysKilled);
             host.process(system) == Process::OnOwnPorts
                 && lasts
                 && is_clean
@@ -217,18 +217,18 @@ impl World {
         let accepts = |system| self.has_majority(system) && self.hosts.iter().any(|host| host.reaches(system));
         let stored = match [System::Consul, System::Konsul].map(accepts) {
             [false, false] => return,
-            [true, false] => &mut self.in_consul,
-            [false, true] => &mut self.in_konsul,
-            [true, true] => return self.violate("both systems accept writes"),
+            [true, false] => &mut self.consul_writes,
+            [false, true] => &mut self.konsul_writes,
+            [true, true] => return self.record_violation("both systems accept writes"),
         };
-        if *stored != self.acknowledged {
-            return self.violate("an acknowledged write is lost");
+        if *stored != self.acked_writes {
+            return self.record_violation("an acknowledged write is lost");
         }
         *stored += 1;
-        self.acknowledged += 1;
+        self.acked_writes += 1;
     }
 
-    pub(super) fn violate(&mut self, rule: &'static str) {
+    pub(super) fn record_violation(&mut self, rule: &'static str) {
         self.violation.get_or_insert(rule);
     }
 }

@@ -1,18 +1,18 @@
 //! Gives the agent of Consul the services and checks that have changed since the switch.
 
 use super::{
-    registrations::{Copier, Registration, Registrations, Subject, maintenance, of_konsul},
+    registrations::{Copier, Registration, RegistrationId, Registrations, konsul_definitions, maintenance_request},
     service_files::{self, FILE},
 };
 use crate::{
     client::Client,
     import::transfer::{self, Report},
-    json::{elements, keeps_unknown},
+    json::{elements, unknown_fields_message},
     migration::{
         consul::{
             configuration::{self, Document},
             definitions,
-            stored::Stored,
+            stored::AgentData,
         },
         host::installation::Installation,
     },
@@ -22,31 +22,31 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 
 /// The registrations that Consul has, and those that it has to have after `back`. An unchanged one is equal in both.
-struct WayBack {
+struct WriteBack {
     existing: Registrations,
     wanted: Registrations,
     report: Report,
 }
 
-impl WayBack {
+impl WriteBack {
     async fn read(installation: &Installation, konsul: &Client) -> anyhow::Result<Self> {
         let service = &installation.service;
         let documents = service.configuration();
-        let mut plan = Self::of(&documents, Stored::read(&service.data_dir)?, &of_konsul(konsul).await?);
+        let mut plan = Self::plan(&documents, AgentData::read(&service.data_dir)?, &konsul_definitions(konsul).await?);
         if service_files::has_edits(&documents)? {
-            plan.report.leave(&format!("the changes in {FILE}"), "Consul uses its own files, which differ");
+            plan.report.record_loss(&format!("the changes in {FILE}"), "Consul uses its own files, which differ");
         }
         Ok(plan)
     }
 
-    fn of(documents: &[Document], stored: Stored, rows: &Definitions) -> Self {
-        let existing = Registrations::of_consul(stored);
-        let mut plan = Self { existing, wanted: Registrations::of_konsul(rows), report: Report::default() };
+    fn plan(documents: &[Document], stored: AgentData, rows: &Definitions) -> Self {
+        let existing = Registrations::from_consul(stored);
+        let mut plan = Self { existing, wanted: Registrations::from_konsul(rows), report: Report::default() };
         plan.omit_files(documents, rows);
         plan.keep_unknown();
         let runs_scripts = configuration::text(documents, "enable_script_checks").is_some_and(|(it, _)| it == "true");
         for row in &rows.checks {
-            let subject = Subject::Check(row.check.id.clone());
+            let subject = RegistrationId::Check(row.check.id.clone());
             let Some(check) = plan.wanted.all.get(&subject) else { continue };
             let of_service = plan.wanted.all.get(&check.service()).and_then(|it| it.token.clone());
             let mut check = Registration { token: check.token.clone().or(of_service), ..check.clone() };
@@ -54,7 +54,7 @@ impl WayBack {
                 continue;
             }
             if check.body.get("OSService").is_some() || (check.body.get("ScriptArgs").is_some() && !runs_scripts) {
-                plan.report.leave(&subject.to_string(), "this Consul does not accept a check of this type");
+                plan.report.record_loss(&subject.to_string(), "this Consul does not accept a check of this type");
                 plan.wanted.all.remove(&subject);
             } else {
                 check.body["Status"] = row.check.status.as_str().into();
@@ -66,17 +66,20 @@ impl WayBack {
 
     /// Omits what Consul's own files define, except for services whose tags clients may have changed.
     fn omit_files(&mut self, documents: &[Document], rows: &Definitions) {
-        let services = Registration::in_files(documents);
+        let services = Registration::from_files(documents);
         let checks = definitions::blocks(documents, ["checks", "check"]);
         let checks: BTreeSet<&str> = checks.into_iter().map(definitions::name).collect();
         let mut omitted = Vec::new();
         for row in &rows.services {
-            let subject = Subject::Service(row.service.id.clone());
+            let subject = RegistrationId::Service(row.service.id.clone());
             let Some(known) = services.get(subject.id()) else { continue };
             let has_own_tags = row.service.enable_tag_override;
             if !known.unknown_fields.is_empty() {
                 if !row.is_in_file || (has_own_tags && elements(&known.body, "Tags") != row.service.tags) {
-                    self.report.leave(&format!("the changes of the {subject}"), &keeps_unknown(&known.unknown_fields));
+                    self.report.record_loss(
+                        &format!("the changes of the {subject}"),
+                        &unknown_fields_message(&known.unknown_fields),
+                    );
                 }
                 omitted.push(subject);
             } else if row.is_in_file && !has_own_tags {
@@ -87,7 +90,7 @@ impl WayBack {
         }
         let of_files = rows.checks.iter().filter(|row| row.is_in_file).map(|row| &row.check);
         let of_files = of_files.filter(|it| services.contains_key(&it.service_id) || checks.contains(it.id.as_str()));
-        for subject in omitted.into_iter().chain(of_files.map(|it| Subject::Check(it.id.clone()))) {
+        for subject in omitted.into_iter().chain(of_files.map(|it| RegistrationId::Check(it.id.clone()))) {
             self.wanted.all.remove(&subject);
             self.existing.all.remove(&subject);
         }
@@ -105,13 +108,15 @@ impl WayBack {
                     let mut fields = known.body.as_object().cloned().unwrap_or_default();
                     fields.retain(|name, _| !known.unknown_fields.contains(name));
                     if has_unknown && wanted.body.as_object() != Some(&fields) {
-                        self.report
-                            .leave(&format!("the changes of the {subject}"), &keeps_unknown(&known.unknown_fields));
+                        self.report.record_loss(
+                            &format!("the changes of the {subject}"),
+                            &unknown_fields_message(&known.unknown_fields),
+                        );
                     }
                     has_unknown
                 }
-                (None, Subject::Service(_)) => known.is_refused_service(),
-                (None, Subject::Check(_)) => {
+                (None, RegistrationId::Service(_)) => known.is_refused_service(),
+                (None, RegistrationId::Check(_)) => {
                     (has_unknown && has_service) || service.is_some_and(Registration::is_refused_service)
                 }
             };
@@ -129,7 +134,7 @@ impl WayBack {
 
 /// Returns what [`copy_to_consul`] is known to leave behind.
 pub(crate) async fn forecast(installation: &Installation, konsul: &Client) -> anyhow::Result<Vec<String>> {
-    Ok(WayBack::read(installation, konsul).await?.report.left)
+    Ok(WriteBack::read(installation, konsul).await?.report.left)
 }
 
 /// Gives Consul the services and checks that differ in Konsul. Returns what stays behind.
@@ -138,17 +143,20 @@ pub(crate) async fn copy_to_consul(
     konsul: &Client,
     consul: &Client,
 ) -> anyhow::Result<Vec<String>> {
-    let WayBack { existing, mut wanted, mut report } = WayBack::read(installation, konsul).await?;
+    let WriteBack { existing, mut wanted, mut report } = WriteBack::read(installation, konsul).await?;
     let mut copier = Copier::default();
     let deleted = deleted_tokens(&existing, consul).await?;
     for (subject, known) in &existing.all {
         // With a deleted token, the agent can neither update nor remove the entry in the catalog.
         if known.token.as_deref().is_some_and(|token| deleted.contains(token)) {
             if !wanted.all.contains_key(subject) || known.unknown_fields.is_empty() {
-                let refusal = transfer::refusal(&subject.registration(&known.body)?, consul).await?;
-                refusal.iter().for_each(|why| report.leave(&subject.to_string(), why));
+                let refusal = transfer::try_write(&subject.registration(&known.body)?, consul).await?;
+                refusal.iter().for_each(|why| report.record_loss(&subject.to_string(), why));
             } else {
-                report.leave(&format!("a valid token for the {subject}"), &keeps_unknown(&known.unknown_fields));
+                report.record_loss(
+                    &format!("a valid token for the {subject}"),
+                    &unknown_fields_message(&known.unknown_fields),
+                );
             }
         }
         // The catalog may have other tags than the data directory.
@@ -160,7 +168,7 @@ pub(crate) async fn copy_to_consul(
     wanted.all.values_mut().for_each(|it| drop(it.token.take_if(|token| deleted.contains(token.as_str()))));
     report.left.extend(copier.apply(&wanted, &existing, consul).await?);
     // This changes nothing, but the agent responds only when it has written its state to the catalog.
-    consul.ask(&maintenance("", &wanted)).await?.bytes().await?;
+    consul.send_ok(&maintenance_request("", &wanted)).await?.bytes().await?;
     Ok(report.left)
 }
 
@@ -168,7 +176,7 @@ async fn deleted_tokens<'r>(existing: &'r Registrations, consul: &Client) -> any
     let tokens: BTreeSet<&str> = existing.all.values().filter_map(|it| it.token.as_deref()).collect();
     let mut deleted = BTreeSet::new();
     for token in tokens.into_iter().filter(|token| !token.is_empty()) {
-        let found = consul.again().by(Some(token.parse()?)).get::<Value>("/v1/acl/token/self").await;
+        let found = consul.recreate().with_token(Some(token.parse()?)).get::<Value>("/v1/acl/token/self").await;
         deleted.extend(found.is_err_and(|error| matches!(error.status(), Some(403 | 404))).then_some(token));
     }
     Ok(deleted)
@@ -186,7 +194,7 @@ mod tests {
             json!({ "Check": { "CheckID": id, "ServiceID": "same", "Status": "passing" }, "IsInFile": false,
                 "ChkType": { "TCP": "h:1", "Interval": interval } })
         };
-        let mut stored = Stored::default();
+        let mut stored = AgentData::default();
         for (id, field) in
             [("same", "Novel"), ("moved", "ModifyIndex"), ("novel", "Novel"), ("gone", "Novel"), ("proxy", "Kind")]
         {
@@ -200,16 +208,16 @@ mod tests {
         let checks = ["old", "new"].map(|id| check(id, "1s".into()));
         let rows = from_value(json!({ "Services": services, "Checks": checks })).unwrap();
 
-        let WayBack { existing, wanted, report } = WayBack::of(&[], stored, &rows);
+        let WriteBack { existing, wanted, report } = WriteBack::plan(&[], stored, &rows);
         let written =
             wanted.all.iter().filter(|(subject, it)| existing.all.get(subject).is_none_or(|old| old.body != it.body));
         let written: Value = written.map(|(subject, it)| json!([subject.id(), it.token, it.body["Status"]])).collect();
         assert_eq!(written, json!([["moved", "moved", null], ["new", "same", "passing"]]));
         let removed = existing.all.keys().filter(|subject| !wanted.all.contains_key(subject));
-        assert_eq!(removed.map(Subject::id).collect::<Vec<_>>(), ["gone"]);
+        assert_eq!(removed.map(RegistrationId::id).collect::<Vec<_>>(), ["gone"]);
         assert_eq!(
             report.left,
-            [format!("the changes of the service novel: {}", keeps_unknown(&["Novel".to_owned()]))]
+            [format!("the changes of the service novel: {}", unknown_fields_message(&["Novel".to_owned()]))]
         );
     }
 }

@@ -1,11 +1,11 @@
 //! Judges the configuration of an agent as a whole: what is in force, including Consul's defaults, and where Konsul behaves differently.
 
 use super::{
-    configuration::{Document, is_on, of_tls, text, values},
+    configuration::{Document, is_on, text, tls_setting, values},
     definitions,
     finding::{
         Finding,
-        Verdict::{Differs, StaysBehind, Stops},
+        Verdict::{Differs, Fatal, StaysBehind},
     },
 };
 use crate::migration::loss::LossKind;
@@ -17,7 +17,7 @@ const VERIFY_INCOMING: [&str; 4] =
 pub(crate) const SELF_SIGNED_CERT: &str = "/etc/konsul/tls/consul-self-signed.pem";
 const DNS_PORT: u16 = 53;
 
-fn first<'d>(documents: &'d [Document], names: &[&str]) -> Option<&'d str> {
+fn first_setting<'d>(documents: &'d [Document], names: &[&str]) -> Option<&'d str> {
     names.iter().find_map(|name| text(documents, name)).map(|(value, _)| value)
 }
 
@@ -34,12 +34,12 @@ pub(super) fn has_https(documents: &[Document]) -> bool {
 }
 
 pub(crate) fn lacks_certificate(documents: &[Document]) -> bool {
-    has_https(documents) && of_tls(documents, "cert_file").is_none()
+    has_https(documents) && tls_setting(documents, "cert_file").is_none()
 }
 
 pub(crate) fn has_ui(documents: &[Document]) -> bool {
-    first(documents, &["ui_config.enabled", "ui", "dev"]) == Some("true")
-        || first(documents, &["ui_config.dir", "ui_dir"]).is_some()
+    first_setting(documents, &["ui_config.enabled", "ui", "dev"]) == Some("true")
+        || first_setting(documents, &["ui_config.dir", "ui_dir"]).is_some()
 }
 
 /// Returns whether a file defines a script check, or a client may register one.
@@ -50,7 +50,7 @@ pub(crate) fn runs_scripts(documents: &[Document]) -> bool {
 /// Returns whether clients of HTTPS need a certificate. `None`: the settings contradict each other, and the version decides. Before 1.12,
 /// either of the old settings switched the check on.
 pub(crate) fn verifies_clients(documents: &[Document]) -> Option<bool> {
-    let verifies = first(documents, &VERIFY_INCOMING) == Some("true");
+    let verifies = first_setting(documents, &VERIFY_INCOMING) == Some("true");
     (verifies || !is_on(documents, "verify_incoming") || !values(documents, "tls").is_empty()).then_some(verifies)
 }
 
@@ -65,26 +65,27 @@ pub(crate) fn recursors(documents: &[Document]) -> Vec<Option<SocketAddr>> {
 }
 
 /// Returns the findings that no single setting causes.
-pub(super) fn of_agent(documents: &[Document]) -> Vec<Finding> {
+pub(super) fn agent_findings(documents: &[Document]) -> Vec<Finding> {
     let mut found = Vec::new();
-    let allows = first(documents, &["acl.default_policy", "acl_default_policy"]) != Some("deny");
+    let allows = first_setting(documents, &["acl.default_policy", "acl_default_policy"]) != Some("deny");
     if allows && is_server(documents) && has_access_control(documents) {
         let why = "Konsul refuses what no rule allows; first give the clients their permissions, and set \
                    acl.default_policy = \"deny\" in Consul";
-        found.push(Stops.on("the default policy \"allow\"", why));
+        found.push(Fatal.finding("the default policy \"allow\"", why));
     }
     if lacks_certificate(documents) {
         let effect = format!(
             "it is in no file, as with auto_encrypt, so `prepare` creates a self-signed one; clients that verify it need \
              {SELF_SIGNED_CERT} in their CA file"
         );
-        found.push(StaysBehind(LossKind::Tls).on("the certificate for HTTPS", effect));
+        found.push(StaysBehind(LossKind::Tls).finding("the certificate for HTTPS", effect));
     }
     // Konsul would otherwise accept clients that Consul refuses.
-    if has_https(documents) && verifies_clients(documents) != Some(false) && of_tls(documents, "ca_file").is_none() {
-        found.push(Stops.on("the CA of clients", "Konsul needs it in one file; set ca_file"));
+    if has_https(documents) && verifies_clients(documents) != Some(false) && tls_setting(documents, "ca_file").is_none()
+    {
+        found.push(Fatal.finding("the CA of clients", "Konsul needs it in one file; set ca_file"));
     }
-    found.extend(differences(documents).chain(templates(documents)));
+    found.extend(differences(documents).chain(address_templates(documents)));
     found
 }
 
@@ -94,25 +95,26 @@ fn differences(documents: &[Document]) -> impl Iterator<Item = Finding> {
     let leaves = text(documents, "leave_on_terminate").map_or(is_client, |(on, _)| on == "true");
     let shut_down = "it stays in the catalog as failed, and returns at its next boot; for agents that never return, set \
                      cluster.leave_on_shutdown after `migrate finish`";
-    let is_consistent = first(documents, &["dns_config.allow_stale"]) == Some("false");
+    let is_consistent = first_setting(documents, &["dns_config.allow_stale"]) == Some("false");
     [
-        leaves.then(|| Differs.on("this host when it is shut down", shut_down)),
-        runs_scripts(documents)
-            .then(|| Differs.on("script checks", "they run as the user konsul, and in both systems until the switch")),
+        leaves.then(|| Differs.finding("this host when it is shut down", shut_down)),
+        runs_scripts(documents).then(|| {
+            Differs.finding("script checks", "they run as the user konsul, and in both systems until the switch")
+        }),
         is_consistent
-            .then(|| Differs.on("DNS", "any server answers, also without a leader; dns.max_stale limits the age")),
+            .then(|| Differs.finding("DNS", "any server answers, also without a leader; dns.max_stale limits the age")),
     ]
     .into_iter()
     .flatten()
 }
 
 /// Names the addresses that Consul evaluates at each start.
-fn templates(documents: &[Document]) -> impl Iterator<Item = Finding> {
+fn address_templates(documents: &[Document]) -> impl Iterator<Item = Finding> {
     let of_server = ["bind_addr", "advertise_addr"].into_iter().filter(|_| is_server(documents));
     let names = ["client_addr", "addresses.http", "addresses.https", "addresses.dns"].into_iter().chain(of_server);
     let effect = "konsul.toml gets the present address; change it there if the host gets another one";
     let templates = names.filter(|name| text(documents, name).is_some_and(|(value, _)| value.contains("{{")));
-    templates.map(move |name| Differs.on(format!("the template in {name}"), effect))
+    templates.map(move |name| Differs.finding(format!("the template in {name}"), effect))
 }
 
 #[cfg(test)]
@@ -135,19 +137,19 @@ mod tests {
     }
 
     #[test]
-    fn only_what_applies_to_this_agent_is_named() {
+    fn only_findings_that_apply_to_this_agent_are_reported() {
         for (text, expected) in [
             ("enable_local_script_checks = true", None),
             (r#"acl { enabled = true default_policy = "deny" }"#, None),
-            ("acl { enabled = true }", Some(Stops)),
-            (r#"ports { https = 1 } cert_file = "c" ca_path = "d" verify_incoming = true"#, Some(Stops)),
+            ("acl { enabled = true }", Some(Fatal)),
+            (r#"ports { https = 1 } cert_file = "c" ca_path = "d" verify_incoming = true"#, Some(Fatal)),
             ("ports { https = 1 }", Some(StaysBehind(LossKind::Tls))),
             (r#"client_addr = "{{ GetPrivateIP }}""#, Some(Differs)),
             (r#"service { name = "a" check { args = ["b"] } }"#, Some(Differs)),
             ("server = false", Some(Differs)),
             ("server = false leave_on_terminate = false", None),
         ] {
-            let found: Vec<_> = of_agent(&parsed(&["server = true", text])).iter().map(|it| it.verdict).collect();
+            let found: Vec<_> = agent_findings(&parsed(&["server = true", text])).iter().map(|it| it.verdict).collect();
             assert_eq!(found, Vec::from_iter(expected), "{text}");
         }
     }

@@ -1,6 +1,6 @@
 //! Decides how a problem has ended. A problem also vanishes when its service, host or check is removed, so a recovery needs evidence.
 
-use super::message::{Ending, Item, one_line};
+use super::message::{ProblemEntry, Resolution, one_line};
 use crate::client::Client;
 use konsul_api::{
     catalog::{Check, NodeOverview, ServiceOverview},
@@ -42,12 +42,12 @@ fn fingerprint(check: &Check) -> u32 {
 
 impl Evidence {
     /// Reads what is needed to announce that problems have begun.
-    pub(super) async fn of_failures(client: &Client) -> anyhow::Result<Self> {
+    pub(super) async fn read_for_failures(client: &Client) -> anyhow::Result<Self> {
         Ok(Self { checks: client.get("/v1/health/state/critical").await?, ..Self::default() })
     }
 
     /// Reads what is needed to announce ends as well.
-    pub(super) async fn of_everything(client: &Client) -> anyhow::Result<Self> {
+    pub(super) async fn read_all(client: &Client) -> anyhow::Result<Self> {
         let services: Vec<ServiceOverview> = client.get("/v1/cluster/services").await?;
         let hosts: Vec<NodeOverview> = client.get("/v1/cluster/nodes").await?;
         let status: ClusterStatus = client.get("/v1/cluster/status").await?;
@@ -77,48 +77,48 @@ impl Evidence {
     }
 
     /// Returns how a problem has ended that is no longer listed; `None`: it may not have ended.
-    pub(super) fn ending(&self, item: &Item) -> Option<Ending> {
+    pub(super) fn resolution(&self, item: &ProblemEntry) -> Option<Resolution> {
         let id = item.id.as_str();
         let is_among = |names: &[String]| names.iter().any(|name| is_about(id, name));
         match id.split_once('/') {
-            Some(("service", _)) if !is_among(&self.services) => Some(Ending::Removed),
-            Some(("host", _)) if !is_among(&self.hosts) => Some(Ending::Removed),
-            Some(("service" | "host", _)) => self.ending_of_checks(item),
-            Some(("member", _)) => self.ending_of_member(id),
+            Some(("service", _)) if !is_among(&self.services) => Some(Resolution::Removed),
+            Some(("host", _)) if !is_among(&self.hosts) => Some(Resolution::Removed),
+            Some(("service" | "host", _)) => self.check_resolution(item),
+            Some(("member", _)) => self.member_resolution(id),
             // Nothing was repaired, or the other side may only be out of reach.
-            Some(("maintenance", _)) => Some(Ending::Unknown),
-            None if id == "split" => Some(Ending::Unknown),
+            Some(("maintenance", _)) => Some(Resolution::Unknown),
+            None if id == "split" => Some(Resolution::Unknown),
             // All other ids with a name are about a host.
-            Some(_) if !is_among(&self.hosts) => Some(Ending::Removed),
+            Some(_) if !is_among(&self.hosts) => Some(Resolution::Removed),
             // Only the node itself knows when its certificate ends.
             Some(("certificate", _)) if !is_about(id, &self.node) => None,
-            Some(_) | None => Some(Ending::Recovered),
+            Some(_) | None => Some(Resolution::Recovered),
         }
     }
 
-    fn ending_of_checks(&self, item: &Item) -> Option<Ending> {
+    fn check_resolution(&self, item: &ProblemEntry) -> Option<Resolution> {
         let checks = self.checks_of(&item.id);
         let has_failed = |check: &&Check| item.failing_checks.contains(&fingerprint(check));
         let left: Vec<&Check> = checks.into_iter().filter(has_failed).collect();
         if let Some(failing) = left.iter().find(|check| check.status == CRITICAL) {
-            return self.is_in_maintenance(&failing.node, &failing.service_id).then_some(Ending::Maintenance);
+            return self.is_in_maintenance(&failing.node, &failing.service_id).then_some(Resolution::Maintenance);
         }
         Some(match item.failing_checks.len() {
             // An older version has announced the problem.
-            0 => Ending::Unknown,
-            failed if left.len() < failed => Ending::CheckRemoved,
-            _ => Ending::Recovered,
+            0 => Resolution::Unknown,
+            failed if left.len() < failed => Resolution::CheckRemoved,
+            _ => Resolution::Recovered,
         })
     }
 
-    fn ending_of_member(&self, id: &str) -> Option<Ending> {
+    fn member_resolution(&self, id: &str) -> Option<Resolution> {
         let Some(member) = self.members.iter().find(|member| is_about(id, &member.name)) else {
-            return Some(Ending::Removed);
+            return Some(Resolution::Removed);
         };
         if member.state == Some(MemberState::Alive) {
-            return Some(Ending::Recovered);
+            return Some(Resolution::Recovered);
         }
-        self.is_in_maintenance(&member.name, "").then_some(Ending::Maintenance)
+        self.is_in_maintenance(&member.name, "").then_some(Resolution::Maintenance)
     }
 
     fn is_in_maintenance(&self, host: &str, service_id: &str) -> bool {
@@ -152,19 +152,21 @@ mod tests {
         for (id, service) in [("service/web", "web"), ("host/n2", "")] {
             let failing = ["a", service, CRITICAL];
             let other = ["b", service, "passing"];
-            let of_older_version = Item::new(id.to_owned(), "");
-            let item =
-                Item { failing_checks: with_checks(&[failing, other]).failing_checks(id), ..of_older_version.clone() };
+            let of_older_version = ProblemEntry::new(id.to_owned(), "");
+            let item = ProblemEntry {
+                failing_checks: with_checks(&[failing, other]).failing_checks(id),
+                ..of_older_version.clone()
+            };
             for (now, expected) in [
-                (with_checks(&[["a", service, "passing"]]), Some(Ending::Recovered)),
-                (with_checks(&[other]), Some(Ending::CheckRemoved)),
-                (with_checks(&[failing, [HOST_MAINTENANCE, "", CRITICAL]]), Some(Ending::Maintenance)),
+                (with_checks(&[["a", service, "passing"]]), Some(Resolution::Recovered)),
+                (with_checks(&[other]), Some(Resolution::CheckRemoved)),
+                (with_checks(&[failing, [HOST_MAINTENANCE, "", CRITICAL]]), Some(Resolution::Maintenance)),
                 (with_checks(&[failing]), None),
-                (Evidence::default(), Some(Ending::Removed)),
+                (Evidence::default(), Some(Resolution::Removed)),
             ] {
-                assert_eq!(now.ending(&item), expected, "{id}: {now:?}");
+                assert_eq!(now.resolution(&item), expected, "{id}: {now:?}");
             }
-            assert_eq!(with_checks(&[other]).ending(&of_older_version), Some(Ending::Unknown));
+            assert_eq!(with_checks(&[other]).resolution(&of_older_version), Some(Resolution::Unknown));
         }
     }
 
@@ -173,14 +175,14 @@ mod tests {
         let ending = |id: &str, state: &str, checks: &[[&str; 3]]| {
             let member = json!({ "id": 2, "name": "n2", "rpc": "", "http": "", "role": "follower", "voter": true, "state": state });
             let members = vec![serde_json::from_value(member).expect("a member")];
-            Evidence { members, ..with_checks(checks) }.ending(&Item::new(id.to_owned(), ""))
+            Evidence { members, ..with_checks(checks) }.resolution(&ProblemEntry::new(id.to_owned(), ""))
         };
-        assert_eq!(ending("member/n2", "alive", &[]), Some(Ending::Recovered));
+        assert_eq!(ending("member/n2", "alive", &[]), Some(Resolution::Recovered));
         assert_eq!(ending("member/n2", "down", &[]), None);
-        assert_eq!(ending("member/n2", "down", &[[HOST_MAINTENANCE, "", CRITICAL]]), Some(Ending::Maintenance));
+        assert_eq!(ending("member/n2", "down", &[[HOST_MAINTENANCE, "", CRITICAL]]), Some(Resolution::Maintenance));
         assert_eq!(ending("certificate/n2", "alive", &[]), None, "another node was asked");
         for id in ["member/n3", "certificate/n3", "backup-saved/n3"] {
-            assert_eq!(ending(id, "alive", &[]), Some(Ending::Removed), "{id}");
+            assert_eq!(ending(id, "alive", &[]), Some(Resolution::Removed), "{id}");
         }
     }
 }
