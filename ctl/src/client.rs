@@ -26,7 +26,7 @@ use hyper::{
     header::{self, HeaderValue},
 };
 use indicatif::ProgressBar;
-use konsul_api::{cluster::ErrorResponse, error::innermost, headers, number::to_u64, sync::lock};
+use konsul_api::{cluster::ErrorResponse, error::root_cause_text, headers, number::to_u64, sync::lock};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
     collections::HashMap,
@@ -423,7 +423,7 @@ impl Client {
                 Ok(Some(reply))
             }
             Ok(Err(e)) if e.message().is_some() => Ok(None),
-            Ok(Err(e)) => Err(ClientError::ConnectionLost { call, reason: innermost(e.error()) }),
+            Ok(Err(e)) => Err(ClientError::ConnectionLost { call, reason: root_cause_text(e.error()) }),
         }
     }
 }
@@ -444,7 +444,7 @@ async fn open(server: &Server, within: Duration) -> Result<(SendRequest<Body>, D
         Ok(Err(e)) => return Err(io_reason(&e)),
         Ok(Ok(stream)) => stream,
     };
-    connection::start_http(stream).await.map_err(|e| innermost(&e))
+    connection::start_http(stream).await.map_err(|e| root_cause_text(&e))
 }
 
 async fn request(
@@ -538,7 +538,7 @@ impl ApiResponse<'_> {
         match time::timeout(self.client.timeout, self.body.try_next()).await {
             Err(_) => Err(ClientError::Timeout { call: self.call.clone(), after: self.client.timeout }),
             Ok(chunk) => {
-                chunk.map_err(|e| ClientError::ConnectionLost { call: self.call.clone(), reason: innermost(&e) })
+                chunk.map_err(|e| ClientError::ConnectionLost { call: self.call.clone(), reason: root_cause_text(&e) })
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Reads the values of Consul's configuration and policies, in HCL 1 or JSON. Errors never quote the text, which may have secrets.
 
 use anyhow::anyhow;
-use konsul_api::hcl::{self, Dialect, Kind, SyntaxError};
+use konsul_api::hcl::{self, Dialect, SyntaxError, ValueKind};
 use serde_json::{Map, Value as Json};
 
 /// The fields of an object in their order. A name may occur twice.
@@ -125,8 +125,10 @@ pub(crate) fn with_line_feeds(text: String) -> String {
 }
 
 pub(crate) fn parse(text: &str) -> anyhow::Result<Fields> {
-    let fields = hcl::parse(text, Dialect::Configuration).map(without_positions);
-    fields.map_err(|SyntaxError { at, why }| anyhow!("line {}: {why}", text[..at].matches('\n').count() + 1))
+    let fields = hcl::parse(text, Dialect::LenientConfig).map(without_positions);
+    fields.map_err(|SyntaxError { offset, reason }| {
+        anyhow!("line {}: {reason}", text[..offset].matches('\n').count() + 1)
+    })
 }
 
 fn without_positions(fields: Vec<(String, hcl::Value)>) -> Fields {
@@ -136,13 +138,13 @@ fn without_positions(fields: Vec<(String, hcl::Value)>) -> Fields {
 impl From<hcl::Value> for Value {
     fn from(value: hcl::Value) -> Self {
         match value.kind {
-            Kind::Null => Self::Word("null".to_owned()),
-            Kind::Flag(flag) => Self::Word(flag.to_string()),
-            Kind::Integer(number) => Self::Word(number.to_string()),
-            Kind::Float(number) => Self::Word(number.to_string()),
-            Kind::Text(text) => Self::Text(text),
-            Kind::List(values) => Self::List(values.into_iter().map(Self::from).collect()),
-            Kind::Object(fields) => Self::Object(without_positions(fields)),
+            ValueKind::Null => Self::Word("null".to_owned()),
+            ValueKind::Bool(flag) => Self::Word(flag.to_string()),
+            ValueKind::Integer(number) => Self::Word(number.to_string()),
+            ValueKind::Float(number) => Self::Word(number.to_string()),
+            ValueKind::Text(text) => Self::Text(text),
+            ValueKind::List(values) => Self::List(values.into_iter().map(Self::from).collect()),
+            ValueKind::Object(fields) => Self::Object(without_positions(fields)),
         }
     }
 }

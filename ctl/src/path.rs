@@ -1,6 +1,6 @@
 //! Paths and query strings of the API, percent-encoded.
 
-use konsul_api::kv::LITERAL;
+use konsul_api::kv::LITERAL_KEY_PARAMETER;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
 
 /// The characters of a path that are not encoded: RFC 3986's unreserved ones, and the slash.
@@ -31,7 +31,7 @@ impl Path {
     fn of_key(before: &str, key: &[u8]) -> Self {
         let is_plain = key.iter().all(|byte| (b' '..=b'~').contains(byte)) && normalized(key).is_none();
         let set = if is_plain { PATH_ENCODE_SET } else { QUERY_ENCODE_SET };
-        Self::new(&format!("{before}{}", percent_encode(key, set))).flag(LITERAL, !is_plain)
+        Self::new(&format!("{before}{}", percent_encode(key, set))).flag(LITERAL_KEY_PARAMETER, !is_plain)
     }
 
     /// Returns the path of a named object, below a path of the API.

@@ -151,7 +151,8 @@ fn roots() -> Result<RootCertStore, String> {
 
 fn read_pem(variable: &str, path: &Path) -> Result<Vec<u8>, String> {
     let wrong = |why: &dyn std::fmt::Display| format!("{variable}={}: {why}", path.display());
-    konsul_api::text::pem(&std::fs::read(path).map_err(|error| wrong(&error))?).map_err(|error| wrong(&error))
+    konsul_api::text::decode_pem_file(&std::fs::read(path).map_err(|error| wrong(&error))?)
+        .map_err(|error| wrong(&error))
 }
 
 fn certificates(variable: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {

@@ -14,7 +14,7 @@ use crate::{
 use anyhow::bail;
 use futures_util::future::try_join_all;
 use konsul_api::{
-    acl::{Authorization, Mode, ModeResponse},
+    acl::{Mode, ModeResponse, PermissionCheck},
     history::{ChangeKind, History, KeyChange},
     kv::KvEntry,
     text,
@@ -91,16 +91,16 @@ pub(crate) async fn check_permissions(steps: &[Step], context: &Context) -> anyh
     require_permissions(&steps.iter().map(needed_for).collect::<Vec<_>>(), context).await
 }
 
-fn permission(resource: &str, access: &str, name: &[u8]) -> Authorization {
+fn permission(resource: &str, access: &str, name: &[u8]) -> PermissionCheck {
     let segment = String::from_utf8_lossy(name).into_owned();
-    Authorization { resource: resource.to_owned(), access: access.to_owned(), segment, allow: false }
+    PermissionCheck { resource: resource.to_owned(), access: access.to_owned(), segment, allow: false }
 }
 
 /// Fails if the client lacks one of these permissions.
-async fn require_permissions(permissions: &[Authorization], context: &Context) -> anyhow::Result<()> {
+async fn require_permissions(permissions: &[PermissionCheck], context: &Context) -> anyhow::Result<()> {
     for chunk in permissions.chunks(PERMISSIONS_PER_REQUEST_MAX) {
         let request = ApiRequest::post("/v1/internal/acl/authorize").json(&chunk)?;
-        let decisions: Vec<Authorization> = context.client.json(&request).await?;
+        let decisions: Vec<PermissionCheck> = context.client.json(&request).await?;
         if let Some(missing) = decisions.iter().find(|decision| !decision.allow) {
             let name = text::escape_name(missing.segment.as_bytes());
             bail!("the token lacks the permission {}:{} {name}", missing.resource, missing.access);

@@ -6,7 +6,7 @@ use super::{
     validate::Validator,
 };
 use crate::{client::ApiRequest, context::Context, exit::usage};
-use konsul_api::acl::{Link, Policy, Role};
+use konsul_api::acl::{Policy, PolicyOrRoleLink, Role};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -112,7 +112,7 @@ fn wanted_role(
 
 /// Returns a role without what the cluster adds to it.
 fn role_content(mut role: Role) -> Value {
-    role.policies.iter_mut().for_each(|Link { id, .. }| id.clear());
+    role.policies.iter_mut().for_each(|PolicyOrRoleLink { id, .. }| id.clear());
     let mut content = json!(role);
     if let Some(fields) = content.as_object_mut() {
         fields.retain(|name, _| !["ID", "Hash", "CreateIndex", "ModifyIndex"].contains(&name.as_str()));
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn a_role_is_the_same_however_it_names_its_policies() {
-        let link = Link { id: "7a".to_owned(), name: "web".to_owned() };
+        let link = PolicyOrRoleLink { id: "7a".to_owned(), name: "web".to_owned() };
         let known = Role { id: "1".to_owned(), name: "r".to_owned(), policies: vec![link], ..Role::default() };
         for links in [r#"{"Name":"web"}"#, r#"{"ID":"7A"}"#, r#"{"ID":"other","Name":"web"},{"ID":"7a"}"#] {
             let file = format!(r#"{{"ID":"2","Name":"r","ModifyIndex":9,"Policies":[{links}]}}"#);

@@ -1,7 +1,7 @@
 //! Plans the changes that make the cluster match the directory. A pure function.
 
 use super::directory::{AclName, Directory, Value, is_lock_key};
-use konsul_api::kv::{KvEntry, NOTIFICATIONS};
+use konsul_api::kv::{KvEntry, NOTIFICATIONS_KEY};
 use std::collections::{BTreeMap, HashMap};
 
 /// The keys of the cluster that a directory is about.
@@ -98,7 +98,7 @@ fn is_lock(entry: &KvEntry) -> bool {
 
 /// Whether applications coordinate through this key, so that it is not configuration. This includes a lock that is between two holders.
 pub(crate) fn is_coordination_key(entry: &KvEntry) -> bool {
-    is_lock(entry) || entry.lock_index > 0 || entry.key == NOTIFICATIONS
+    is_lock(entry) || entry.lock_index > 0 || entry.key == NOTIFICATIONS_KEY
 }
 
 /// Returns the steps for keys: first the writes, then the deletions.
@@ -189,7 +189,7 @@ mod tests {
             KvEntry { lock_index: 3, ..entry("app/released", "", 5) },
             KvEntry { flags: 16_210_313_421_097_356_768, ..entry("app/convert/contender", "", 5) },
             entry("app/convert/.lock", "", 5),
-            entry(NOTIFICATIONS, "", 5),
+            entry(NOTIFICATIONS_KEY, "", 5),
         ];
         assert_eq!(planned(&[""], &[("app/file", "x")], entries), ["keep app/file at 5"]);
     }

@@ -21,7 +21,7 @@ use super::{
 use crate::{context::Context, exit::Exit, file::Scratch, interrupt::StopSignals};
 use anyhow::Context as _;
 use konsul_api::{
-    archive::{BackupKind, SegmentInfo},
+    archive::{BackupOperation, SegmentInfo},
     cluster::ClusterStatus,
 };
 use std::{
@@ -148,7 +148,7 @@ pub(crate) async fn run(args: &FollowOptions, context: &Context) -> anyhow::Resu
     let done = tokio::try_join!(request, keep);
     if let Some(error) = done.as_ref().err().filter(|error| archiver.needs_new_keys(error) && !args.to.is_extra_copy())
     {
-        report::send_failure(BackupKind::Log, Some(error), context).await;
+        report::send_failure(BackupOperation::Log, Some(error), context).await;
     }
     done.map(|_| Exit::Done)
 }
@@ -202,7 +202,7 @@ impl LogArchiver<'_> {
     async fn ensure_responsible(&self) -> anyhow::Result<()> {
         let FollowOptions { to, recipients, .. } = self.args;
         self.health.report_settings(to, recipients, self.context).await?;
-        let other = scheduled_node::skip_reason(BackupKind::Log, to, self.context).await?;
+        let other = scheduled_node::skip_reason(BackupOperation::Log, to, self.context).await?;
         other.map_or(Ok(()), |why| Err(ArchivedElsewhere(why).into()))
     }
 

@@ -2,7 +2,7 @@
 
 use crate::{client::ApiRequest, context::Context, duration, exit::unmet, file::Scratch, path::Path};
 use anyhow::Context as _;
-use konsul_api::archive::{SEGMENT_HEADER, SegmentInfo};
+use konsul_api::archive::{SEGMENT_INFO_HEADER, SegmentInfo};
 use std::time::Duration;
 
 /// Maximum time until a node closes a segment.
@@ -57,7 +57,7 @@ impl Position {
             _ if !response.status.is_success() => return Err(response.into_error().await.into()),
             _ => {}
         }
-        let Some(reported) = response.header(SEGMENT_HEADER).map(str::to_owned) else {
+        let Some(reported) = response.header(SEGMENT_INFO_HEADER).map(str::to_owned) else {
             response.bytes().await?;
             return Ok(FetchOutcome::UpToDate);
         };

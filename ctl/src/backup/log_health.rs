@@ -7,7 +7,7 @@ use crate::{
     exit::{Exit, ExitError},
     output::Output,
 };
-use konsul_api::{archive::BackupKind, cluster::ClusterStatus};
+use konsul_api::{archive::BackupOperation, cluster::ClusterStatus};
 use std::{cell::RefCell, convert::Infallible, pin::pin, time::Duration};
 use tokio::time::{sleep, timeout};
 
@@ -69,7 +69,7 @@ impl LogHealth {
         let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
         let member = Some((status.cluster_id, status.node.id));
         let is_known = *self.settings_reported_for.borrow() == member;
-        if !is_known && scheduled_node::report_settings(BackupKind::Log, to, recipients, context).await {
+        if !is_known && scheduled_node::report_settings(BackupOperation::Log, to, recipients, context).await {
             self.settings_reported_for.replace(member);
         }
         Ok(())
@@ -87,7 +87,9 @@ impl LogHealth {
             sleep(pause).await;
             let fault = [&self.writing, &self.reading].into_iter().find_map(|fault| fault.0.borrow().clone());
             let faults = Vec::from_iter(fault);
-            for (kind, causes) in [(BackupKind::Log, Some(&faults)), (BackupKind::Settings, mistakes.as_ref())] {
+            for (kind, causes) in
+                [(BackupOperation::Log, Some(&faults)), (BackupOperation::Settings, mistakes.as_ref())]
+            {
                 let Some(causes) = causes.filter(|causes| !causes.is_empty() || !resolved.contains(&kind)) else {
                     continue;
                 };

@@ -25,7 +25,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use konsul_api::{
-    archive::{CompletedBackup, LOG_END_MESSAGE, ReplayResponse, SegmentInfo},
+    archive::{CompletedBackup, LOG_END_MESSAGE_PREFIX, ReplayResponse, SegmentInfo},
     cluster::{ClusterStatus, Member},
     number::to_u64,
     time::rfc3339,
@@ -440,7 +440,7 @@ fn other_destinations_hint(destination: &Location, present: Option<&ClusterFacts
 /// Returns the last entry of a log that ends before the point in time.
 fn end_of_log(error: &anyhow::Error) -> Option<u64> {
     let ExitError { text, .. } = error.downcast_ref::<ExitError>()?;
-    let (_, rest) = text.split_once(LOG_END_MESSAGE)?;
+    let (_, rest) = text.split_once(LOG_END_MESSAGE_PREFIX)?;
     rest.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
 }
 

@@ -8,7 +8,7 @@ use super::{
     destination::{backup_index, listing::StoredArchive, location::Location},
 };
 use crate::{context::Context, exit::unmet, shell};
-use konsul_api::kv::NOTIFICATIONS;
+use konsul_api::kv::NOTIFICATIONS_KEY;
 use serde_json::Value;
 
 /// A cluster whose archives in a destination end before those of the chosen cluster begin.
@@ -48,7 +48,7 @@ impl Predecessor {
         let facts = konsuld.inspect(chosen)?;
         if facts.keys <= 1 {
             let keys: Vec<Value> = daemon::run_json(konsuld.archive_command("keys", chosen)?.arg(""))?;
-            if keys.iter().all(|entry| entry["key"] == NOTIFICATIONS) {
+            if keys.iter().all(|entry| entry["key"] == NOTIFICATIONS_KEY) {
                 return Err(unmet(format!(
                     "the backup of this cluster in {destination} has no keys; nothing was changed. {advice}. For the empty \
                      one, name the cluster {} instead",

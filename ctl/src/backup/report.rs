@@ -3,7 +3,7 @@
 use crate::{backup_conf::BackupConf, client::ApiRequest, cluster::host_settings::BACKUP_PATH, context::Context};
 use anyhow::Context as _;
 use konsul_api::{
-    archive::{BackupKind, BackupReport, BackupStatus},
+    archive::{BackupOperation, BackupReport, BackupStatus},
     cluster::ClusterStatus,
 };
 
@@ -34,26 +34,27 @@ pub(crate) async fn is_second_copy(context: &Context) -> anyhow::Result<bool> {
 
 /// Reports a failure to the answering node, which counts it. With an error, it is also a problem until the job succeeds: that suits the
 /// backup destination, but no single file. If the report fails too, the caller still prints the original failure.
-pub(crate) async fn send_failure(kind: BackupKind, error: Option<&anyhow::Error>, context: &Context) {
+pub(crate) async fn send_failure(kind: BackupOperation, error: Option<&anyhow::Error>, context: &Context) {
     let cause = error.map(|error| format!("{error:#}")).unwrap_or_default();
     if let Err(error) = fail(kind, &cause, context).await {
         context.output.warn(&format!("the failure could not be reported to the node: {error:#}"));
     }
 }
 
-pub(crate) async fn fail(kind: BackupKind, cause: &str, context: &Context) -> anyhow::Result<()> {
-    let is_of_leader = matches!(kind, BackupKind::Saved | BackupKind::Verified) && !BackupConf::read().has_own_copy();
+pub(crate) async fn fail(kind: BackupOperation, cause: &str, context: &Context) -> anyhow::Result<()> {
+    let is_of_leader =
+        matches!(kind, BackupOperation::Saved | BackupOperation::Verified) && !BackupConf::read().has_own_copy();
     let cause = cause.chars().take(CAUSE_CHARS_MAX).collect();
     send(&BackupReport { kind, failed: true, cause, on_shelf: is_of_leader, ..BackupReport::default() }, context).await
 }
 
 /// Ends the failure of a job on the answering node.
-pub(crate) async fn resolve(kind: BackupKind, context: &Context) -> anyhow::Result<()> {
+pub(crate) async fn resolve(kind: BackupOperation, context: &Context) -> anyhow::Result<()> {
     send(&BackupReport { kind, resolved: true, ..BackupReport::default() }, context).await
 }
 
 /// Reports a failure with these causes. An empty list ends the failure.
-pub(crate) async fn send_causes(kind: BackupKind, causes: &[String], context: &Context) -> anyhow::Result<()> {
+pub(crate) async fn send_causes(kind: BackupOperation, causes: &[String], context: &Context) -> anyhow::Result<()> {
     if causes.is_empty() { resolve(kind, context).await } else { fail(kind, &causes.join("; "), context).await }
 }
 

@@ -31,7 +31,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use konsul_api::{
-    archive::{ARCHIVE_HEADER, ArchiveInfo, BackupKind, BackupReport},
+    archive::{ARCHIVE_INFO_HEADER, ArchiveInfo, BackupOperation, BackupReport},
     number::to_u64,
     time::millis,
 };
@@ -105,7 +105,7 @@ pub(crate) async fn archive(
     if let Err(error) = &done
         && save.report
     {
-        report::send_failure(BackupKind::Saved, save.is_backup().then_some(error), context).await;
+        report::send_failure(BackupOperation::Saved, save.is_backup().then_some(error), context).await;
     }
     done
 }
@@ -118,7 +118,7 @@ async fn warn_about_settings(save: &SaveOptions, check_settings: SettingsCheck, 
     let Some(mistakes) = check_settings() else { return };
     mistakes.iter().for_each(|mistake| context.output.warn(&format!("{FILE}: {mistake}")));
     if save.scheduled
-        && let Err(error) = report::send_causes(BackupKind::Settings, &mistakes, context).await
+        && let Err(error) = report::send_causes(BackupOperation::Settings, &mistakes, context).await
         && !mistakes.is_empty()
     {
         context.output.warn(&format!("these mistakes could not be reported to the node: {error:#}"));
@@ -133,8 +133,8 @@ async fn attempt(save: &SaveOptions, context: &Context) -> anyhow::Result<Outcom
     let encrypted = !recipients.is_empty();
     let target = save.to.clone().unwrap_or_else(|| Location::Path(save.file.clone().unwrap_or_default()));
     if save.scheduled {
-        scheduled_node::report_settings(BackupKind::Saved, &target, &recipients, context).await;
-        if let Some(why) = scheduled_node::skip_reason(BackupKind::Saved, &target, context).await? {
+        scheduled_node::report_settings(BackupOperation::Saved, &target, &recipients, context).await;
+        if let Some(why) = scheduled_node::skip_reason(BackupOperation::Saved, &target, context).await? {
             return Ok(Outcome::Skipped(why));
         }
     }
@@ -177,10 +177,10 @@ async fn attempt(save: &SaveOptions, context: &Context) -> anyhow::Result<Outcom
         destination: Some(target.to_report(&recipients)),
         ..BackupReport::default()
     };
-    let saved = BackupReport { on_shelf: save.is_backup(), ..done(BackupKind::Saved, millis(began.elapsed())) };
+    let saved = BackupReport { on_shelf: save.is_backup(), ..done(BackupOperation::Saved, millis(began.elapsed())) };
     report_backup(save, &saved, context).await?;
     if let Some(took_ms) = verified {
-        report_backup(save, &done(BackupKind::Verified, took_ms), context).await?;
+        report_backup(save, &done(BackupOperation::Verified, took_ms), context).await?;
     }
     let test_ms = verified.unwrap_or_default();
     Ok(Outcome::Done(SavedArchive { file, verified: save.verify, test_ms, encrypted, is_stdout, archive: facts }))
@@ -197,7 +197,7 @@ async fn request<'c>(save: &SaveOptions, context: &'c Context) -> anyhow::Result
     };
     let response = response.map_err(|error| map_leaderless_error(error, remedy))?;
     let reported = response
-        .header(ARCHIVE_HEADER)
+        .header(ARCHIVE_INFO_HEADER)
         .context("the response does not describe an archive; is this a Konsul server of the same version?")?;
     let facts: ArchiveInfo =
         serde_json::from_str(reported).context("the response describes an archive in an unknown form")?;
@@ -245,7 +245,7 @@ pub(crate) async fn consul_archive(
     })?;
     let is_stdout = draft.is_stdout();
     draft.finish().await?;
-    let (kind, took_ms) = (BackupKind::Saved, millis(began.elapsed()));
+    let (kind, took_ms) = (BackupOperation::Saved, millis(began.elapsed()));
     let (index, bytes) = (saved.index, saved.file_bytes);
     let destination = Some(Location::Path(file.to_owned()).to_report(&save.recipients));
     report_backup(save, &BackupReport { kind, index, bytes, took_ms, destination, ..BackupReport::default() }, context)

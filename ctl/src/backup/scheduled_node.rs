@@ -16,7 +16,7 @@ use crate::{
     exit::{Exit, ExitError},
 };
 use konsul_api::{
-    archive::{BackupKind, BackupServer, BackupSettings, BackupStatus},
+    archive::{BackupOperation, BackupSettings, BackupStatus, MemberBackupSettings},
     cluster::{ClusterStatus, MemberState},
 };
 
@@ -47,7 +47,7 @@ pub(crate) async fn has_leader(context: &Context) -> anyhow::Result<bool> {
 
 /// Reports the settings of a service to the cluster. Returns whether nothing is left to report. A failure stops no backup.
 pub(crate) async fn report_settings(
-    job: BackupKind,
+    job: BackupOperation,
     target: &Location,
     recipients: &Recipients,
     context: &Context,
@@ -59,13 +59,13 @@ pub(crate) async fn report_settings(
     // Further recipients of the log are not reported, because the settings of the two services would seem to differ.
     let configured = Recipients::configured(&conf);
     let destination = Some(target.to_report(if configured.is_empty() { recipients } else { &configured }));
-    let log = destination.clone().filter(|_| job == BackupKind::Log);
+    let log = destination.clone().filter(|_| job == BackupOperation::Log);
     let settings =
         BackupSettings { destination, own_copy: conf.has_own_copy(), log, receiver: Some(conf.receiver_hash()) };
     let report = async { anyhow::Ok(has_leader(context).await? && host_settings::report(settings, context).await?) };
     report.await.unwrap_or_else(|error| {
         // The service for the log repeats the report, and prints its own failures.
-        if job != BackupKind::Log {
+        if job != BackupOperation::Log {
             context.output.warn(&format!("the settings were not reported to the cluster: {error:#}"));
         }
         false
@@ -74,7 +74,7 @@ pub(crate) async fn report_settings(
 
 /// Returns `None` if the host of the answering node does this job in this destination, otherwise the reason why another one does.
 pub(crate) async fn skip_reason(
-    job: BackupKind,
+    job: BackupOperation,
     target: &Location,
     context: &Context,
 ) -> anyhow::Result<Option<String>> {
@@ -101,25 +101,31 @@ fn is_alive(status: &ClusterStatus, id: u64) -> bool {
 
 /// Returns the servers that do a job in the cluster's destination: the leader if it has the settings for that, or else the oldest working
 /// server that has them. Returns none if the job is left to the leader, whatever its settings are.
-fn writers(job: BackupKind, location: &str, status: &ClusterStatus, reports: &BackupStatus) -> Vec<BackupServer> {
+fn writers(
+    job: BackupOperation,
+    location: &str,
+    status: &ClusterStatus,
+    reports: &BackupStatus,
+) -> Vec<MemberBackupSettings> {
     let Some(wanted) = reports.destination.as_ref().filter(|wanted| wanted.location == location) else {
         return Vec::new();
     };
-    let is_leader = |server: &BackupServer| status.leader.as_ref().is_some_and(|leader| leader.id == server.id);
-    let is_able = |server: &&BackupServer| {
+    let is_leader = |server: &MemberBackupSettings| status.leader.as_ref().is_some_and(|leader| leader.id == server.id);
+    let is_able = |server: &&MemberBackupSettings| {
         let BackupSettings { destination, own_copy, log, .. } = &server.settings;
         // A leader of an earlier version reports nothing, and acts in any case.
         if destination.is_none() {
             return is_leader(server) && !server.must_report;
         }
-        let used = if job == BackupKind::Log { log } else { destination };
+        let used = if job == BackupOperation::Log { log } else { destination };
         !own_copy && used.as_ref() == Some(wanted) && (is_leader(server) || is_alive(status, server.id))
     };
-    let mut able: Vec<BackupServer> = reports.servers.iter().filter(is_able).cloned().collect();
+    let mut able: Vec<MemberBackupSettings> = reports.servers.iter().filter(is_able).cloned().collect();
     able.sort_by_key(|server| (!is_leader(server), server.id));
     // The first one may lack the keys of the bucket. It keeps trying, which ends its failure.
-    let has_failed = |first: &BackupServer| reports.failures.iter().any(|it| it.kind == job && it.node == first.node);
-    let needs_help = job == BackupKind::Log && wanted.is_bucket() && able.first().is_some_and(has_failed);
+    let has_failed =
+        |first: &MemberBackupSettings| reports.failures.iter().any(|it| it.kind == job && it.node == first.node);
+    let needs_help = job == BackupOperation::Log && wanted.is_bucket() && able.first().is_some_and(has_failed);
     able.truncate(if needs_help { 2 } else { 1 });
     able
 }
@@ -178,7 +184,7 @@ pub(crate) async fn plan_restore_test(
     if BackupConf::read().has_own_copy() {
         return list().await?.map(of_newest).ok_or_else(empty)?.with_log_end(target).map(Outcome::Done);
     }
-    let other = skip_reason(BackupKind::Verified, target, context).await?;
+    let other = skip_reason(BackupOperation::Verified, target, context).await?;
     if let Some(why) = other.clone().filter(|_| target.is_shared()) {
         return Ok(Outcome::Skipped(why));
     }
@@ -224,7 +230,7 @@ fn expected_log(reports: &BackupStatus, node: &str, location: &str) -> ExpectedL
     let renewed = reports
         .on_shelf
         .as_ref()
-        .filter(|saved| reports.failure(BackupKind::Verified).is_some_and(|it| it.since < saved.time));
+        .filter(|saved| reports.failure(BackupOperation::Verified).is_some_and(|it| it.since < saved.time));
     let after = renewed.map(|saved| saved.index).max(reports.restorable.as_ref().map(|period| period.from_index));
     let is_archiving =
         reports.settings_of(node).and_then(|own| own.log.as_ref()).is_some_and(|log| log.location == location);
@@ -277,9 +283,9 @@ mod tests {
             let mut status = status(&[1, 2, 3], Some(3));
             status.members[0].state = is_first_down.then_some(MemberState::Down);
             let found: Vec<u64> =
-                writers(BackupKind::Log, "s3://b", &status, &reports).iter().map(|it| it.id).collect();
+                writers(BackupOperation::Log, "s3://b", &status, &reports).iter().map(|it| it.id).collect();
             assert_eq!(found, expected, "{reports:?}");
-            assert_eq!(writers(BackupKind::Log, "/copy", &status, &reports), []);
+            assert_eq!(writers(BackupOperation::Log, "/copy", &status, &reports), []);
         }
     }
 

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{context::Context, exit::unmet};
 use anyhow::Context as _;
-use konsul_api::archive::{ArchiveInfo, BackupDestination, BackupKind, BackupReport, VerifyResponse};
+use konsul_api::archive::{ArchiveInfo, BackupDestination, BackupOperation, BackupReport, VerifyResponse};
 use std::path::{Path, PathBuf};
 
 /// The options of `konsulctl snapshot verify`, whose help explains them.
@@ -29,7 +29,7 @@ pub(crate) struct VerifyOptions {
 pub(crate) async fn archive(verify: &VerifyOptions, context: &Context) -> anyhow::Result<VerifyResponse> {
     let done = attempt(verify, context).await;
     if done.is_err() && verify.report {
-        report::send_failure(BackupKind::Verified, None, context).await;
+        report::send_failure(BackupOperation::Verified, None, context).await;
     }
     done
 }
@@ -55,7 +55,7 @@ pub(crate) fn success_report(
     // An encrypted file does not name its recipients.
     let encryption = if is_encrypted { BackupDestination::UNKNOWN_RECIPIENTS } else { "" }.to_owned();
     BackupReport {
-        kind: BackupKind::Verified,
+        kind: BackupOperation::Verified,
         index: archive.index,
         bytes: archive.bytes,
         took_ms,

@@ -4,7 +4,7 @@ use crate::{
     client::{ApiRequest, ClientError},
     context::Context,
 };
-use konsul_api::archive::{BackupKind, BackupReport, BackupSettings, BackupStatus};
+use konsul_api::archive::{BackupOperation, BackupReport, BackupSettings, BackupStatus};
 use std::{convert::Infallible, time::Duration};
 
 pub(crate) const BACKUP_PATH: &str = "/v1/cluster/backup";
@@ -12,7 +12,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Returns whether the node has recorded the settings. A node of an earlier version does not.
 pub(crate) async fn report(settings: BackupSettings, context: &Context) -> anyhow::Result<bool> {
-    let report = BackupReport { kind: BackupKind::Settings, settings: Some(settings), ..BackupReport::default() };
+    let report = BackupReport { kind: BackupOperation::Settings, settings: Some(settings), ..BackupReport::default() };
     let response: Result<BackupStatus, ClientError> =
         context.client.json(&ApiRequest::put(BACKUP_PATH).json(&report)?).await;
     match response {

@@ -21,8 +21,8 @@ use crate::{
 };
 use konsul_api::{
     cluster::{
-        ClusterStatus, DigestResponse, JoinClusterRequest, JoinedResponse, Leader, Member, MemberState, NodeStatus,
-        Role, SnapshotResponse, TransferRequest, TransferResponse,
+        ClusterStatus, DigestResponse, JoinClusterRequest, JoinedResponse, Leader, LeaderTransferRequest,
+        LeaderTransferResponse, Member, MemberState, NodeStatus, Role, SnapshotResponse,
     },
     number::majority,
     token::Token,
@@ -451,8 +451,8 @@ fn snapshot(response: &SnapshotResponse) -> String {
 
 async fn transfer(to: Option<String>, context: &Context) -> anyhow::Result<Exit> {
     let request = ApiRequest::put("/v1/cluster/transfer-leadership");
-    let request = if to.is_some() { request.json(&TransferRequest { to })? } else { request };
-    let text = |response: &TransferResponse| {
+    let request = if to.is_some() { request.json(&LeaderTransferRequest { to })? } else { request };
+    let text = |response: &LeaderTransferResponse| {
         format!("{} leads instead of {}, after {} ms", response.to.name, response.from.name, response.took_ms)
     };
     context.show(&request, text).await

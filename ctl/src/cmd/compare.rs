@@ -6,7 +6,7 @@ use crate::{
     exit::Exit,
     output::{self, yes_no},
 };
-use konsul_api::cluster::{CompareResponse, ComparedMember};
+use konsul_api::cluster::{ComparedMember, StateComparisonResponse};
 use std::time::Duration;
 
 /// Timeout: a member may first have to apply a part of the log, and then has to read its whole state.
@@ -18,21 +18,21 @@ pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
     Ok(if all_states_match(&response) { Exit::Done } else { Exit::Failed })
 }
 
-pub(crate) async fn compare_states(context: &Context) -> anyhow::Result<CompareResponse> {
+pub(crate) async fn compare_states(context: &Context) -> anyhow::Result<StateComparisonResponse> {
     let request = ApiRequest::post("/v1/cluster/compare").extend_timeout(COMPARE_TIMEOUT);
     Ok(context.client.json(&request).await?)
 }
 
 /// Returns whether all members are known to hold the same state.
-pub(crate) fn all_states_match(response: &CompareResponse) -> bool {
+pub(crate) fn all_states_match(response: &StateComparisonResponse) -> bool {
     response.same && response.members.iter().all(|member| !member.fenced && member.digest.is_some())
 }
 
-pub(crate) fn describe(response: &CompareResponse) -> String {
+pub(crate) fn describe(response: &StateComparisonResponse) -> String {
     format!("{}\n\n{}", verdict(response), members(response))
 }
 
-fn verdict(response: &CompareResponse) -> String {
+fn verdict(response: &StateComparisonResponse) -> String {
     let known = response.members.iter().filter(|member| member.digest.is_some()).count();
     let (index, all) = (response.index, response.members.len());
     match (response.same, &response.agreed) {
@@ -50,7 +50,7 @@ fn verdict(response: &CompareResponse) -> String {
     }
 }
 
-fn members(response: &CompareResponse) -> String {
+fn members(response: &StateComparisonResponse) -> String {
     let row = |member: &ComparedMember| {
         let [voter, fenced] = [member.voter, member.fenced].map(yes_no);
         let digest = member.digest.as_ref().or(member.why.as_ref()).map_or("", String::as_str);
@@ -59,7 +59,7 @@ fn members(response: &CompareResponse) -> String {
     output::table(&["NODE", "ID", "VOTER", "STATE", "FENCED", "DIGEST"], response.members.iter().map(row))
 }
 
-fn state(response: &CompareResponse, member: &ComparedMember) -> &'static str {
+fn state(response: &StateComparisonResponse, member: &ComparedMember) -> &'static str {
     match (&member.digest, &response.agreed) {
         (None, _) => "unknown",
         (Some(_), _) if response.same => "same",
@@ -73,7 +73,7 @@ fn state(response: &CompareResponse, member: &ComparedMember) -> &'static str {
 mod tests {
     use super::*;
 
-    fn comparison(agreed: Option<&str>, digests: &[Option<&str>]) -> CompareResponse {
+    fn comparison(agreed: Option<&str>, digests: &[Option<&str>]) -> StateComparisonResponse {
         let member = |(id, digest): (u64, &Option<&str>)| ComparedMember {
             id,
             name: format!("n{id}"),
@@ -84,7 +84,7 @@ mod tests {
         };
         let same = digests.iter().flatten().collect::<std::collections::BTreeSet<_>>().len() < 2;
         let members = (1..).zip(digests).map(member).collect();
-        CompareResponse { index: 9, at: String::new(), same, agreed: agreed.map(str::to_owned), members }
+        StateComparisonResponse { index: 9, at: String::new(), same, agreed: agreed.map(str::to_owned), members }
     }
 
     #[test]

@@ -9,7 +9,8 @@ use crate::{
 use anyhow::Context as _;
 use konsul_api::{
     cluster::{
-        ClusterStatus, Member, MemberState, MembershipRequest, MembershipResponse, TransferRequest, TransferResponse,
+        ClusterStatus, LeaderTransferRequest, LeaderTransferResponse, Member, MemberState, MembershipRequest,
+        MembershipResponse,
     },
     number::{majority, to_u64},
     operator::AutopilotConfiguration,
@@ -134,11 +135,11 @@ pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result
         match step {
             Step::Promote(id) => promote(id, args.wait, context).await?,
             Step::Lead(id) => {
-                let request = TransferRequest { to: Some(id.to_string()) };
+                let request = LeaderTransferRequest { to: Some(id.to_string()) };
                 let request =
                     ApiRequest::put("/v1/cluster/transfer-leadership").json(&request)?.extend_timeout(CHANGE_TIMEOUT);
                 // Each request names the wanted state, so it may be sent twice.
-                let response: TransferResponse =
+                let response: LeaderTransferResponse =
                     context.client.json_with_retry(&request, CHANGE_TIMEOUT).await.context(INCOMPLETE_MOVE_HINT)?;
                 context.output.step("lead", &response, || format!("{} leads", response.to.name))?;
             }

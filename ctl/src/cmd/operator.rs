@@ -2,7 +2,7 @@
 
 use super::membership::CHANGE_TIMEOUT;
 use crate::{client::ApiRequest, context::Context, exit::Exit, output, path::Path};
-use konsul_api::operator::{RaftConfiguration, RaftServer, TransferLeader};
+use konsul_api::operator::{RaftConfiguration, RaftServer, TransferLeaderResult};
 use serde_json::json;
 
 /// `konsulctl operator …`.
@@ -61,7 +61,7 @@ async fn remove(id: Option<String>, address: Option<String>, context: &Context) 
 
 async fn transfer(id: Option<String>, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::new("/v1/operator/raft/transfer-leader").with_some("id", id);
-    let response: TransferLeader = context.client.json(&ApiRequest::post(path)).await?;
+    let response: TransferLeaderResult = context.client.json(&ApiRequest::post(path)).await?;
     context.output.result(&response, || "another node leads; see `konsulctl cluster leader`".to_owned())?;
     Ok(if response.success { Exit::Done } else { Exit::Failed })
 }

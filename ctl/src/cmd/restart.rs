@@ -13,7 +13,7 @@ use crate::{
 };
 use hyper::StatusCode;
 use konsul_api::{
-    cluster::{ClusterStatus, RestartPermit, TransferResponse},
+    cluster::{ClusterStatus, LeaderTransferResponse, RestartPermit},
     number::majority,
     operator::ServerHealth,
 };
@@ -233,7 +233,7 @@ fn names(servers: &[&ServerHealth]) -> String {
 /// it stops.
 async fn hand_over(verdict: Verdict, context: &Context) -> anyhow::Result<Verdict> {
     let request = ApiRequest::put("/v1/cluster/transfer-leadership");
-    let error = match context.client.json::<TransferResponse>(&request).await {
+    let error = match context.client.json::<LeaderTransferResponse>(&request).await {
         Ok(moved) => {
             let reason = format!("{}; {} leads now", verdict.reason, moved.to.name);
             return Ok(Verdict { reason, leads_others: false, ..verdict });

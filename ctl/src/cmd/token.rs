@@ -121,15 +121,15 @@ fn loopback_only_address(token: &str) -> Option<String> {
 }
 
 /// Creates a bootstrap token locally, because there is no cluster yet.
-fn bootstrap(nodes: u32, context: &Context) -> anyhow::Result<Exit> {
+fn bootstrap(node_count: u32, context: &Context) -> anyhow::Result<Exit> {
     let mut random = [0; RANDOM_BYTES];
     SystemRandom::new().fill(&mut random).map_err(|_| anyhow!("the operating system gives no random numbers"))?;
-    let token = Token::from_random(Purpose::Bootstrap { nodes }, Vec::new(), &random);
-    let made = Bootstrap { token: token.render(), id: token.id().to_string(), nodes };
+    let token = Token::from_random(Purpose::Bootstrap { node_count }, Vec::new(), &random);
+    let made = Bootstrap { token: token.render(), id: token.id().to_string(), nodes: node_count };
     context.output.result(&made, || made.token.clone())?;
     context.output.note(&format!(
         "Give it to {} before their first start. It becomes invalid when they have formed their cluster.",
-        nodes_text(Some(nodes), "new node")
+        nodes_text(Some(node_count), "new node")
     ));
     Ok(Exit::Done)
 }

@@ -2,7 +2,7 @@
 
 use crate::output;
 use konsul_api::{
-    history::{Writer, WriterKind},
+    history::{AuthorKind, ChangeAuthor},
     text,
     time::rfc3339,
 };
@@ -23,14 +23,14 @@ pub(crate) fn time(ms: Option<u64>) -> String {
 }
 
 /// Describes the client that made a change, in the words of the web page. Its name may come from any client, so it is escaped.
-pub(crate) fn writer(writer: &Writer) -> String {
+pub(crate) fn writer(writer: &ChangeAuthor) -> String {
     let name = text::escape_name(writer.name.as_bytes());
     match writer.kind {
-        WriterKind::Token if name.is_empty() => format!("token {}", writer.id),
-        WriterKind::User if name.is_empty() => format!("user {}", writer.id),
-        WriterKind::Token | WriterKind::User => name,
-        WriterKind::Node => format!("no token, through {name}"),
-        WriterKind::Restore => "a restore".to_owned(),
-        WriterKind::Unknown => "unknown".to_owned(),
+        AuthorKind::Token if name.is_empty() => format!("token {}", writer.id),
+        AuthorKind::User if name.is_empty() => format!("user {}", writer.id),
+        AuthorKind::Token | AuthorKind::User => name,
+        AuthorKind::Node => format!("no token, through {name}"),
+        AuthorKind::Restore => "a restore".to_owned(),
+        AuthorKind::Unknown => "unknown".to_owned(),
     }
 }

@@ -56,10 +56,10 @@ pub(crate) async fn wait_for_takeover(konsul: &Client) -> anyhow::Result<()> {
 
 /// Fails unless the token belongs to the cluster that this host has already joined.
 pub(crate) async fn check_same_cluster(token: &Token, konsul: &Client) -> anyhow::Result<()> {
-    let is_same = if let Purpose::Agent { pin } = token.purpose() {
+    let is_same = if let Purpose::Agent { ca_pin } = token.purpose() {
         let identity =
             file::read_regular(Path::new(AGENT_IDENTITY)).with_context(|| format!("read {AGENT_IDENTITY}"))?;
-        serde_json::from_slice::<Value>(&identity)?["pin"] == serde_json::json!(pin)
+        serde_json::from_slice::<Value>(&identity)?["pin"] == serde_json::json!(ca_pin)
     } else {
         let known: Vec<JoinTokenInfo> =
             konsul.json_with_retry(&ApiRequest::get("/v1/cluster/join-token"), START_TIMEOUT).await?;

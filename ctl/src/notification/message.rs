@@ -171,7 +171,7 @@ impl ProblemEntry {
         });
         let since = since.unwrap_or_default();
         let cause = if cause.is_empty() { String::new() } else { format!(": {cause}") };
-        format!("{}: {text}{since}{again}{cause}", severity.word())
+        format!("{}: {text}{since}{again}{cause}", severity.as_str())
     }
 
     fn resolution_text(&self, now_ms: u64) -> String {

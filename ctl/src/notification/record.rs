@@ -12,7 +12,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use konsul_api::{
-    kv::{KvEntry, NOTIFICATIONS as KEY},
+    kv::{KvEntry, NOTIFICATIONS_KEY as KEY},
     problems::ClusterSummary,
     time::millis,
 };

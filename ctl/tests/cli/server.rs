@@ -6,11 +6,11 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::{Method, Request, Response, body::Incoming, service::service_fn};
 use hyper_util::rt::TokioIo;
 use konsul_api::{
-    archive::{ArchiveInfo, BackupKind, BackupReport, BackupStatus, CompletedBackup},
+    archive::{ArchiveInfo, BackupOperation, BackupReport, BackupStatus, CompletedBackup},
     audit::AuditRow,
     batch::{BatchOp, BatchRequest, BatchResponse},
     ca::OwnCertificate,
-    cluster::{Agents, ClusterStatus, Leader, Member, MemberState, NodeStatus, Role},
+    cluster::{AgentCounts, ClusterStatus, Leader, Member, MemberState, NodeStatus, Role},
     join_token::{JoinRole, JoinTokenRequest, JoinTokenResponse},
     kv::KvEntry,
     txn::{TxnError, TxnOp, TxnResponse, TxnResult},
@@ -154,9 +154,9 @@ impl State {
         };
         match kind {
             _ if failed => {}
-            BackupKind::Saved => self.backups.saved = Some(done),
-            BackupKind::Verified => self.backups.verified = Some(done),
-            BackupKind::Log | BackupKind::Settings => {}
+            BackupOperation::Saved => self.backups.saved = Some(done),
+            BackupOperation::Verified => self.backups.verified = Some(done),
+            BackupOperation::Log | BackupOperation::Settings => {}
         }
     }
 
@@ -526,7 +526,7 @@ fn transfer(body: &[u8], address: SocketAddr) -> HttpResponse {
     let to = if body.is_empty() {
         "n2".to_owned()
     } else {
-        let request: konsul_api::cluster::TransferRequest = serde_json::from_slice(body).expect("request");
+        let request: konsul_api::cluster::LeaderTransferRequest = serde_json::from_slice(body).expect("request");
         request.to.expect("to")
     };
     if to == "n9" {
@@ -586,7 +586,7 @@ fn status(state: &State, address: SocketAddr) -> ClusterStatus {
         members: vec![member(1, role), member(2, Role::Follower), member(3, Role::Follower)],
         failure_tolerance: u32::from(!state.is_leaderless),
         healthy: (!state.is_leaderless).then_some(true),
-        agents: (!state.is_leaderless).then_some(Agents { count: 12, silent: 1 }),
+        agents: (!state.is_leaderless).then_some(AgentCounts { count: 12, silent: 1 }),
     }
 }
 

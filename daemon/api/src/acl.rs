@@ -18,10 +18,10 @@ pub struct Token {
     pub description: String,
     /// The policies whose rules apply to the token.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub policies: Vec<Link>,
+    pub policies: Vec<PolicyOrRoleLink>,
     /// The roles whose policies and identities apply to the token as well.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub roles: Vec<Link>,
+    pub roles: Vec<PolicyOrRoleLink>,
     /// The services that the holder of the token provides.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub service_identities: Vec<ServiceIdentity>,
@@ -80,7 +80,7 @@ pub struct BootstrapResponse {
 /// A reference to a policy or a role, by id and name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Link {
+pub struct PolicyOrRoleLink {
     /// A UUID.
     #[serde(rename = "ID", skip_serializing_if = "String::is_empty")]
     pub id: String,
@@ -148,7 +148,7 @@ pub struct Role {
     pub description: String,
     /// The policies of the role.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub policies: Vec<Link>,
+    pub policies: Vec<PolicyOrRoleLink>,
     /// The services that a holder of the role provides.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub service_identities: Vec<ServiceIdentity>,
@@ -243,7 +243,7 @@ pub enum Mode {
 
 impl Mode {
     /// Returns the spelling of the mode in the API.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Mode::Off => "off",
             Mode::Watch => "watch",
@@ -255,7 +255,7 @@ impl Mode {
 /// The clients that may change members, restore, and read backups while access control is off.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Administration {
+pub enum AdminAccess {
     /// Every client.
     #[default]
     Everyone,
@@ -271,7 +271,7 @@ pub struct ModeRequest {
     pub mode: Mode,
     /// The clients that may administer the cluster while the mode is off. Default: unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub administration: Option<Administration>,
+    pub administration: Option<AdminAccess>,
     /// Whether a list of keys requires the level `list`. Default: unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_list: Option<bool>,
@@ -286,7 +286,7 @@ pub struct ModeResponse {
     pub bootstrapped: bool,
     /// The clients that may administer the cluster while the mode is off.
     #[serde(default)]
-    pub administration: Administration,
+    pub administration: AdminAccess,
     /// Whether a list of keys requires the level `list`.
     #[serde(default)]
     pub key_list: bool,
@@ -297,7 +297,7 @@ pub struct ModeResponse {
 
 /// A missing permission, as recorded by the answering node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
+pub struct PermissionDenial {
     /// The accessor id of the client's token; empty: the token is unknown.
     pub accessor: String,
     /// The address of the client; empty: unknown.
@@ -321,7 +321,7 @@ pub struct Refusal {
 /// A permission to check in `POST /v1/internal/acl/authorize`, and the response.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Authorization {
+pub struct PermissionCheck {
     /// The kind of resource, as policies spell it.
     pub resource: String,
     /// `read`, `list` or `write`.

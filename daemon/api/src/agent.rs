@@ -130,7 +130,7 @@ pub struct AgentService {
 /// The health of a service on the answering host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct AgentHealth {
+pub struct AgentServiceHealth {
     /// The worst status of the checks: `passing`, `warning`, `critical` or `maintenance`.
     pub aggregated_status: String,
     /// The service; `None`: there is no such service.
@@ -139,7 +139,7 @@ pub struct AgentHealth {
     pub checks: Option<Vec<AgentHealthCheck>>,
 }
 
-/// A check in [`AgentHealth`]. Consul leaves the type and the definition of such a check empty.
+/// A check in [`AgentServiceHealth`]. Consul leaves the type and the definition of such a check empty.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AgentHealthCheck {
@@ -165,13 +165,13 @@ pub struct AgentHealthCheck {
     pub service_tags: Vec<String>,
     /// Fields that have the same value in every check.
     #[serde(flatten)]
-    pub empty: EmptyDefinition,
+    pub empty: ConstantCheckFields,
 }
 
 /// The constant fields at the end of each [`AgentHealthCheck`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct EmptyDefinition {
+pub struct ConstantCheckFields {
     /// Always empty.
     pub r#type: String,
     /// A definition without content.

@@ -8,7 +8,7 @@ use std::fmt;
 pub const DEFAULT_DESTINATION: &str = "/var/lib/konsul-backup";
 
 /// Response header of `GET /v1/cluster/archive`: [`ArchiveInfo`] as JSON. Programs can store the archive without parsing it.
-pub const ARCHIVE_HEADER: &str = "X-Konsul-Archive";
+pub const ARCHIVE_INFO_HEADER: &str = "X-Konsul-Archive";
 
 /// The first bytes of every archive.
 pub const MAGIC: [u8; 8] = *b"KNSLARCH";
@@ -65,7 +65,7 @@ pub struct ArchiveCreator {
 }
 
 /// Response header of `GET /v1/cluster/log`: [`SegmentInfo`] as JSON.
-pub const SEGMENT_HEADER: &str = "X-Konsul-Segment";
+pub const SEGMENT_INFO_HEADER: &str = "X-Konsul-Segment";
 
 /// The description of a log segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +88,7 @@ pub struct SegmentInfo {
 
 /// The start of the message with which `konsuld archive replay` reports that the log ends before the requested time. The index of the
 /// last entry follows.
-pub const LOG_END_MESSAGE: &str = "the log there ends with entry ";
+pub const LOG_END_MESSAGE_PREFIX: &str = "the log there ends with entry ";
 
 /// The result of `konsuld archive replay`: the state at an earlier time, as an archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,7 +130,7 @@ pub struct VerifyResponse {
 #[serde(deny_unknown_fields)]
 pub struct BackupReport {
     /// The operation on the archive.
-    pub kind: BackupKind,
+    pub kind: BackupOperation,
     /// Whether the operation failed. The answering node counts the failure, with or without a leader, and ignores the numbers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
@@ -226,7 +226,7 @@ pub struct BackupSettings {
 
 /// A member with the settings that its host has reported.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupServer {
+pub struct MemberBackupSettings {
     /// Raft node id.
     pub id: u64,
     /// The name of the member.
@@ -243,7 +243,7 @@ pub struct BackupServer {
 /// An operation of the services for backups.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum BackupKind {
+pub enum BackupOperation {
     /// The archive was stored.
     #[default]
     Saved,
@@ -255,17 +255,18 @@ pub enum BackupKind {
     Settings,
 }
 
-impl BackupKind {
+impl BackupOperation {
     /// Every kind.
-    pub const ALL: [BackupKind; 4] = [BackupKind::Saved, BackupKind::Verified, BackupKind::Log, BackupKind::Settings];
+    pub const ALL: [BackupOperation; 4] =
+        [BackupOperation::Saved, BackupOperation::Verified, BackupOperation::Log, BackupOperation::Settings];
 
     /// Returns the spelling in the API.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
-            BackupKind::Saved => "saved",
-            BackupKind::Verified => "verified",
-            BackupKind::Log => "log",
-            BackupKind::Settings => "settings",
+            BackupOperation::Saved => "saved",
+            BackupOperation::Verified => "verified",
+            BackupOperation::Log => "log",
+            BackupOperation::Settings => "settings",
         }
     }
 }
@@ -288,7 +289,7 @@ pub struct BackupStatus {
     pub destination: Option<BackupDestination>,
     /// The members by their ids; empty until one has reported its settings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub servers: Vec<BackupServer>,
+    pub servers: Vec<MemberBackupSettings>,
     /// The period that the last successful test has read back from the destination. `failures` may have a later test.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restorable: Option<RestorablePeriod>,
@@ -307,7 +308,7 @@ impl BackupStatus {
     }
 
     /// Returns the failure of a job on any member.
-    pub fn failure(&self, kind: BackupKind) -> Option<&BackupFailure> {
+    pub fn failure(&self, kind: BackupOperation) -> Option<&BackupFailure> {
         self.failures.iter().find(|failure| failure.kind == kind)
     }
 }
@@ -316,7 +317,7 @@ impl BackupStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupFailure {
     /// The operation.
-    pub kind: BackupKind,
+    pub kind: BackupOperation,
     /// The name of the member.
     pub node: String,
     /// The time of the first failure: RFC 3339, UTC.

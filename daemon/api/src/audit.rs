@@ -33,7 +33,7 @@ pub struct DeletedPrefixes {
 }
 
 impl DeletedPrefixes {
-    const ALL: &str = "all keys";
+    const ALL_KEYS_TEXT: &str = "all keys";
 
     /// Describes the deletion of all keys under these prefixes.
     pub fn new(prefixes: &[&[u8]]) -> Self {
@@ -43,14 +43,14 @@ impl DeletedPrefixes {
     /// Returns the beginning of [`AuditRow::what`].
     pub fn encode(&self) -> String {
         if self.escaped.iter().any(String::is_empty) {
-            return Self::ALL.to_owned();
+            return Self::ALL_KEYS_TEXT.to_owned();
         }
         format!("the keys under \"{}\"", self.escaped.join("\", \""))
     }
 
     /// Reads [`AuditRow::what`]. The audit cuts long texts, so the last prefix may be shortened, and further ones may be missing.
     pub fn decode(what: &str) -> Self {
-        if what.starts_with(Self::ALL) {
+        if what.starts_with(Self::ALL_KEYS_TEXT) {
             return Self { escaped: vec![String::new()] };
         }
         let mut is_escaped = false;

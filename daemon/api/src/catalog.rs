@@ -22,11 +22,11 @@ pub struct ServiceOverview {
 pub const VERSION_META_KEY: &str = "konsul-version";
 
 /// The metadata of an imported host and of its services that contains the address from which `konsulctl services import` copied them.
-pub const IMPORTED_FROM: &str = "imported-from";
+pub const IMPORTED_FROM_META_KEY: &str = "imported-from";
 
 /// The id of the check that a host has while its files with services and checks have mistakes. Its output names the files, and its notes the
 /// remedy.
-pub const DEFINITIONS_CHECK: &str = "_definition_errors";
+pub const DEFINITION_ERRORS_CHECK_ID: &str = "_definition_errors";
 
 /// The part that a host has in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -50,12 +50,12 @@ pub struct ClusterStatus {
     pub healthy: Option<bool>,
     /// The hosts that use the cluster without being members; absent: there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub agents: Option<Agents>,
+    pub agents: Option<AgentCounts>,
 }
 
 /// The hosts that use the cluster without being members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Agents {
+pub struct AgentCounts {
     /// The number of hosts.
     pub count: u64,
     /// The number of hosts that have not been heard for a while, and are critical in the catalog.
@@ -180,7 +180,7 @@ pub struct Member {
 /// `POST /v1/cluster/transfer-leadership`. With an empty body the best follower becomes the leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TransferRequest {
+pub struct LeaderTransferRequest {
     /// The node id or name of the new leader.
     #[serde(default)]
     pub to: Option<String>,
@@ -219,7 +219,7 @@ pub struct JoinedResponse {
 
 /// The response to a transfer of leadership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TransferResponse {
+pub struct LeaderTransferResponse {
     /// The old leader.
     pub from: Leader,
     /// The new leader.
@@ -283,7 +283,7 @@ pub struct DigestResponse {
 
 /// `POST /v1/cluster/compare`: a comparison of all members' states at one log index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CompareResponse {
+pub struct StateComparisonResponse {
     /// The log index at which the states were compared.
     pub index: u64,
     /// The time of the comparison.

@@ -4,21 +4,21 @@ use crate::quote::quoted;
 use std::time::Duration;
 
 /// Formats a duration like Go's `Duration.String`.
-pub fn text(duration: Duration) -> String {
+pub fn format_like_go(duration: Duration) -> String {
     let nanos = duration.as_nanos();
     let (unit, scale) = match nanos {
         0 => return "0s".to_owned(),
         1..1_000 => return format!("{nanos}ns"),
         1_000..1_000_000 => ("µs", 1_000),
         1_000_000..1_000_000_000 => ("ms", 1_000_000),
-        _ => return seconds(duration),
+        _ => return format_hours_to_seconds(duration),
     };
-    format!("{}{unit}", decimal(nanos / scale, nanos % scale, scale))
+    format!("{}{unit}", format_decimal(nanos / scale, nanos % scale, scale))
 }
 
-fn seconds(duration: Duration) -> String {
+fn format_hours_to_seconds(duration: Duration) -> String {
     let whole = duration.as_secs();
-    let seconds = decimal(u128::from(whole % 60), u128::from(duration.subsec_nanos()), 1_000_000_000);
+    let seconds = format_decimal(u128::from(whole % 60), u128::from(duration.subsec_nanos()), 1_000_000_000);
     let (hours, minutes) = (whole / 3600, whole / 60 % 60);
     match (hours, minutes) {
         (0, 0) => format!("{seconds}s"),
@@ -28,7 +28,7 @@ fn seconds(duration: Duration) -> String {
 }
 
 /// Formats `whole` and the fraction `rest / scale`, without trailing zeros.
-fn decimal(whole: u128, rest: u128, scale: u128) -> String {
+fn format_decimal(whole: u128, rest: u128, scale: u128) -> String {
     if rest == 0 {
         return whole.to_string();
     }
@@ -38,7 +38,7 @@ fn decimal(whole: u128, rest: u128, scale: u128) -> String {
 }
 
 /// Parses a duration like Go's `time.ParseDuration`. Returns nanoseconds, or `None` if the text is invalid.
-pub fn parse_duration(text: &[u8]) -> Option<i64> {
+pub fn parse_nanos(text: &[u8]) -> Option<i64> {
     parse(std::str::from_utf8(text).ok()?).ok()
 }
 
@@ -66,10 +66,10 @@ pub fn parse(text: &str) -> Result<i64, String> {
         if unit.is_empty() {
             return Err(format!("time: missing unit in duration {}", quoted(text.as_bytes())));
         }
-        let scale = scale(unit).ok_or_else(|| {
+        let scale = nanos_per_unit(unit).ok_or_else(|| {
             format!("time: unknown unit {} in duration {}", quoted(unit.as_bytes()), quoted(text.as_bytes()))
         })?;
-        total = nanoseconds(number, scale).and_then(|nanos| total.checked_add(nanos)).ok_or_else(invalid)?;
+        total = parse_scaled_number(number, scale).and_then(|nanos| total.checked_add(nanos)).ok_or_else(invalid)?;
         rest = tail;
         if rest.is_empty() {
             return Ok(if negative { -total } else { total });
@@ -77,7 +77,7 @@ pub fn parse(text: &str) -> Result<i64, String> {
     }
 }
 
-fn scale(unit: &str) -> Option<i64> {
+fn nanos_per_unit(unit: &str) -> Option<i64> {
     Some(match unit {
         "ns" => 1,
         "us" | "µs" | "μs" => 1_000,
@@ -89,7 +89,7 @@ fn scale(unit: &str) -> Option<i64> {
     })
 }
 
-fn nanoseconds(number: &str, scale: i64) -> Option<i64> {
+fn parse_scaled_number(number: &str, scale: i64) -> Option<i64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let whole: i64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
     let mut nanos = whole.checked_mul(scale)?;
@@ -123,9 +123,9 @@ mod tests {
             (259_200_000_000_000, "72h0m0s"),
         ];
         for (nanos, expected) in table {
-            let printed = text(Duration::from_nanos(nanos));
+            let printed = format_like_go(Duration::from_nanos(nanos));
             assert_eq!(printed, expected);
-            assert_eq!(parse_duration(printed.as_bytes()), i64::try_from(nanos).ok(), "{printed} is read again");
+            assert_eq!(parse_nanos(printed.as_bytes()), i64::try_from(nanos).ok(), "{printed} is read again");
         }
     }
 

@@ -4,16 +4,16 @@ use std::error::Error;
 use std::iter;
 
 /// Returns the error, followed by its causes.
-pub fn causes<'e>(error: &'e (dyn Error + 'static)) -> impl Iterator<Item = &'e (dyn Error + 'static)> {
+pub fn error_and_causes<'e>(error: &'e (dyn Error + 'static)) -> impl Iterator<Item = &'e (dyn Error + 'static)> {
     iter::successors(Some(error), |error| (*error).source())
 }
 
 /// Returns the error with all its causes in one line.
 pub fn chain(error: &(dyn Error + 'static)) -> String {
-    causes(error).map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    error_and_causes(error).map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 /// Returns the innermost cause alone.
-pub fn innermost(error: &(dyn Error + 'static)) -> String {
-    causes(error).last().map(ToString::to_string).unwrap_or_default()
+pub fn root_cause_text(error: &(dyn Error + 'static)) -> String {
+    error_and_causes(error).last().map(ToString::to_string).unwrap_or_default()
 }

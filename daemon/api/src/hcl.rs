@@ -8,27 +8,27 @@ const DEPTH_MAX: usize = 32;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialect {
     /// Definitions of services and checks, in which a label or a word without quotes is a mistake.
-    Definitions,
+    StrictDefinitions,
     /// Configuration and policies that Consul has validated: also labels, JSON, words without quotes, and any use of commas.
-    Configuration,
+    LenientConfig,
 }
 
 /// A value with its position.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Value {
     /// The offset in the text.
-    pub at: usize,
+    pub offset: usize,
     /// The content.
-    pub kind: Kind,
+    pub kind: ValueKind,
 }
 
 /// The content of a value.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Kind {
+pub enum ValueKind {
     /// `null`.
     Null,
     /// `true` or `false`.
-    Flag(bool),
+    Bool(bool),
     /// A whole number in any notation.
     Integer(i64),
     /// Any other finite number.
@@ -45,50 +45,50 @@ pub enum Kind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyntaxError {
     /// The offset in the text.
-    pub at: usize,
+    pub offset: usize,
     /// What is wrong there.
-    pub why: &'static str,
+    pub reason: &'static str,
 }
 
 /// Parses the whole text and returns its fields.
 pub fn parse(text: &str, dialect: Dialect) -> Result<Vec<(String, Value)>, SyntaxError> {
-    let is_lenient = dialect == Dialect::Configuration;
-    let read = |has_templates| Parser { text, at: 0, is_lenient, has_templates }.document();
+    let is_lenient = dialect == Dialect::LenientConfig;
+    let read = |has_templates| Parser { text, offset: 0, is_lenient, has_templates }.parse_document();
     // Releases have accepted a `${` that is not closed.
     read(true).or_else(|mistake| is_lenient.then(|| read(false).ok()).flatten().ok_or(mistake))
 }
 
 struct Parser<'t> {
     text: &'t str,
-    at: usize,
-    /// Whether the dialect is [`Dialect::Configuration`].
+    offset: usize,
+    /// Whether the dialect is [`Dialect::LenientConfig`].
     is_lenient: bool,
     /// Whether `${…}` protects the quotes and backslashes inside it. In JSON it does not.
     has_templates: bool,
 }
 
 impl Parser<'_> {
-    fn document(mut self) -> Result<Vec<(String, Value)>, SyntaxError> {
+    fn parse_document(mut self) -> Result<Vec<(String, Value)>, SyntaxError> {
         self.skip_trivia()?;
-        let at = self.at;
+        let at = self.offset;
         let is_json = self.is_lenient && self.eat("{");
         self.has_templates &= !is_json;
-        let fields = self.fields(is_json.then_some(at), 0)?;
+        let fields = self.parse_fields(is_json.then_some(at), 0)?;
         self.skip_trivia()?;
         if self.rest().is_empty() { Ok(fields) } else { self.error("there is text after the end") }
     }
 
-    fn error<T>(&self, why: &'static str) -> Result<T, SyntaxError> {
-        Err(SyntaxError { at: self.at, why })
+    fn error<T>(&self, reason: &'static str) -> Result<T, SyntaxError> {
+        Err(SyntaxError { offset: self.offset, reason })
     }
 
     fn rest(&self) -> &str {
-        &self.text[self.at..]
+        &self.text[self.offset..]
     }
 
     fn eat(&mut self, token: &str) -> bool {
         let is_next = self.rest().starts_with(token);
-        self.at += if is_next { token.len() } else { 0 };
+        self.offset += if is_next { token.len() } else { 0 };
         is_next
     }
 
@@ -97,15 +97,15 @@ impl Parser<'_> {
         loop {
             let rest = self.rest();
             if rest.starts_with('#') || rest.starts_with("//") {
-                self.at += rest.find('\n').unwrap_or(rest.len());
+                self.offset += rest.find('\n').unwrap_or(rest.len());
             } else if let Some(inside) = rest.strip_prefix("/*") {
                 let end = inside.find("*/").map(|end| end + 2).or_else(|| rest.find("*/"));
                 let Some(end) = end else { return self.error("a comment is not closed") };
-                self.at += end + 2;
+                self.offset += end + 2;
             } else if self.is_lenient && rest.starts_with(',') {
-                self.at += 1;
+                self.offset += 1;
             } else if let Some(first) = rest.chars().next().filter(|first| first.is_whitespace()) {
-                self.at += first.len_utf8();
+                self.offset += first.len_utf8();
             } else {
                 return Ok(());
             }
@@ -113,7 +113,7 @@ impl Parser<'_> {
     }
 
     /// Reads fields until the closing brace, or until the end of the text if there was no opening brace.
-    fn fields(&mut self, opened_at: Option<usize>, depth: usize) -> Result<Vec<(String, Value)>, SyntaxError> {
+    fn parse_fields(&mut self, opened_at: Option<usize>, depth: usize) -> Result<Vec<(String, Value)>, SyntaxError> {
         let mut members = Vec::new();
         loop {
             self.skip_trivia()?;
@@ -122,32 +122,35 @@ impl Parser<'_> {
             }
             match opened_at {
                 Some(_) if self.eat("}") => return Ok(members),
-                Some(at) if self.rest().is_empty() => {
-                    return Err(SyntaxError { at, why: "a block is not closed: } is missing" });
+                Some(offset) if self.rest().is_empty() => {
+                    return Err(SyntaxError { offset, reason: "a block is not closed: } is missing" });
                 }
                 None if self.rest().is_empty() => return Ok(members),
-                Some(_) | None => members.push(self.field(depth)?),
+                Some(_) | None => members.push(self.parse_field(depth)?),
             }
         }
     }
 
     /// Reads `name = value`, `name { … }` or `name "label" { … }`.
-    fn field(&mut self, depth: usize) -> Result<(String, Value), SyntaxError> {
+    fn parse_field(&mut self, depth: usize) -> Result<(String, Value), SyntaxError> {
         if depth > DEPTH_MAX {
             return self.error("blocks are nested too deeply");
         }
         let is_quoted = self.rest().starts_with('"');
-        let name = if is_quoted { self.text()? } else { self.word().to_owned() };
+        let name = if is_quoted { self.text()? } else { self.read_word().to_owned() };
         if name.is_empty() && !(is_quoted && self.is_lenient) {
             return self.error("a name is expected");
         }
         self.skip_trivia()?;
         if self.eat("=") || self.eat(":") || self.rest().starts_with('{') {
             self.skip_trivia()?;
-            return Ok((name, self.value(depth)?));
+            return Ok((name, self.parse_value(depth)?));
         }
         if self.is_lenient {
-            return Ok((name, Value { at: self.at, kind: Kind::Object(vec![self.field(depth + 1)?]) }));
+            return Ok((
+                name,
+                Value { offset: self.offset, kind: ValueKind::Object(vec![self.parse_field(depth + 1)?]) },
+            ));
         }
         if self.rest().starts_with('"') {
             return self.error("this block has no label; write the name as `name = …`");
@@ -155,26 +158,26 @@ impl Parser<'_> {
         self.error("`=` or a block is expected after a name")
     }
 
-    fn value(&mut self, depth: usize) -> Result<Value, SyntaxError> {
+    fn parse_value(&mut self, depth: usize) -> Result<Value, SyntaxError> {
         if depth > DEPTH_MAX {
             return self.error("blocks are nested too deeply");
         }
-        let at = self.at;
+        let offset = self.offset;
         let kind = if self.eat("{") {
-            Kind::Object(self.fields(Some(at), depth + 1)?)
+            ValueKind::Object(self.parse_fields(Some(offset), depth + 1)?)
         } else if self.eat("[") {
-            Kind::List(self.elements(at, depth + 1)?)
+            ValueKind::List(self.parse_list_elements(offset, depth + 1)?)
         } else if self.rest().starts_with('"') {
-            Kind::Text(self.text()?)
+            ValueKind::Text(self.text()?)
         } else if self.rest().starts_with("<<") {
-            Kind::Text(self.heredoc()?)
+            ValueKind::Text(self.parse_heredoc()?)
         } else {
-            self.scalar()?
+            self.parse_scalar()?
         };
-        Ok(Value { at, kind })
+        Ok(Value { offset, kind })
     }
 
-    fn elements(&mut self, opened_at: usize, depth: usize) -> Result<Vec<Value>, SyntaxError> {
+    fn parse_list_elements(&mut self, opened_at: usize, depth: usize) -> Result<Vec<Value>, SyntaxError> {
         let mut elements = Vec::new();
         loop {
             self.skip_trivia()?;
@@ -182,9 +185,9 @@ impl Parser<'_> {
                 return Ok(elements);
             }
             if self.rest().is_empty() {
-                return Err(SyntaxError { at: opened_at, why: "a list is not closed: ] is missing" });
+                return Err(SyntaxError { offset: opened_at, reason: "a list is not closed: ] is missing" });
             }
-            elements.push(self.value(depth)?);
+            elements.push(self.parse_value(depth)?);
             self.skip_trivia()?;
             if !self.is_lenient && !self.eat(",") && !self.rest().starts_with(']') && !self.rest().is_empty() {
                 return self.error("a comma is expected between the elements of a list");
@@ -193,56 +196,56 @@ impl Parser<'_> {
     }
 
     /// Reads the letters, digits and signs that names and numbers consist of.
-    fn word(&mut self) -> &str {
+    fn read_word(&mut self) -> &str {
         let is_part = |c: char| c.is_alphanumeric() || matches!(c, '_' | '-' | '.' | '+');
-        let rest = &self.text[self.at..];
+        let rest = &self.text[self.offset..];
         let word = &rest[..rest.find(|c| !is_part(c)).unwrap_or(rest.len())];
-        self.at += word.len();
+        self.offset += word.len();
         word
     }
 
-    fn scalar(&mut self) -> Result<Kind, SyntaxError> {
-        let at = self.at;
-        let word = self.word().to_owned();
+    fn parse_scalar(&mut self) -> Result<ValueKind, SyntaxError> {
+        let offset = self.offset;
+        let word = self.read_word().to_owned();
         match word.as_str() {
-            "true" => return Ok(Kind::Flag(true)),
-            "false" => return Ok(Kind::Flag(false)),
-            "null" => return Ok(Kind::Null),
+            "true" => return Ok(ValueKind::Bool(true)),
+            "false" => return Ok(ValueKind::Bool(false)),
+            "null" => return Ok(ValueKind::Null),
             _ => {}
         }
         let is_number = word.trim_start_matches(['-', '+']).starts_with(|c: char| c.is_ascii_digit());
-        let number = if is_number { number(&word) } else { None };
-        let why = "expressions are not supported; write the value itself";
-        let bare = (self.is_lenient && !word.is_empty()).then_some(Kind::Text(word));
-        number.or(bare).ok_or(SyntaxError { at, why })
+        let number = if is_number { parse_number(&word) } else { None };
+        let reason = "expressions are not supported; write the value itself";
+        let bare = (self.is_lenient && !word.is_empty()).then_some(ValueKind::Text(word));
+        number.or(bare).ok_or(SyntaxError { offset, reason })
     }
 
     /// Reads a quoted string. `${…}` stays as it is, with the quotes inside it, because scripts use it.
     fn text(&mut self) -> Result<String, SyntaxError> {
-        let begin = self.at;
-        let endless = || SyntaxError { at: begin, why: "a text is not closed: \" is missing" };
-        self.at += 1;
+        let begin = self.offset;
+        let endless = || SyntaxError { offset: begin, reason: "a text is not closed: \" is missing" };
+        self.offset += 1;
         let mut text = String::new();
         loop {
             if self.has_templates && self.rest().starts_with("${") {
                 let length = template_len(self.rest()).ok_or_else(endless)?;
                 text.push_str(&self.rest()[..length]);
-                self.at += length;
+                self.offset += length;
                 continue;
             }
             let next = self.rest().chars().next().filter(|next| *next != '\n').ok_or_else(endless)?;
-            self.at += next.len_utf8();
+            self.offset += next.len_utf8();
             match next {
                 '"' => return Ok(text),
-                '\\' => text.push(self.escaped()?),
+                '\\' => text.push(self.parse_escape()?),
                 next => text.push(next),
             }
         }
     }
 
-    fn escaped(&mut self) -> Result<char, SyntaxError> {
-        if let Some(character) = surrogate_pair(self.rest()) {
-            self.at += r"ud83d\ude00".len();
+    fn parse_escape(&mut self) -> Result<char, SyntaxError> {
+        if let Some(character) = parse_surrogate_pair(self.rest()) {
+            self.offset += r"ud83d\ude00".len();
             return Ok(character);
         }
         let first = self.rest().chars().next().unwrap_or('\n');
@@ -263,30 +266,30 @@ impl Parser<'_> {
                     '\\' | '"' | '/' => first,
                     _ => return self.error("an unknown escape; write \\\\ for a backslash"),
                 };
-                self.at += 1;
+                self.offset += 1;
                 return Ok(plain);
             }
         };
         let end = digits.end;
         let code = self.rest().get(digits).and_then(|digits| u32::from_str_radix(digits, radix).ok());
         let Some(character) = code.and_then(char::from_u32) else { return self.error("an escape without its digits") };
-        self.at += end;
+        self.offset += end;
         Ok(character)
     }
 
     /// Reads a heredoc: the lines up to the one that consists of the name after `<<`. `<<-` removes the common indentation.
-    fn heredoc(&mut self) -> Result<String, SyntaxError> {
-        let begin = self.at;
-        self.at += 2;
+    fn parse_heredoc(&mut self) -> Result<String, SyntaxError> {
+        let begin = self.offset;
+        self.offset += 2;
         let is_indented = self.eat("-");
         let name = if self.is_lenient {
             self.rest().lines().next().unwrap_or_default().trim().trim_start_matches('-').to_owned()
         } else {
-            self.word().to_owned()
+            self.read_word().to_owned()
         };
         let line_end = self.rest().find('\n').unwrap_or_else(|| self.rest().len());
         let mut lines: Vec<&str> = Vec::new();
-        let mut at = self.at + line_end + 1;
+        let mut at = self.offset + line_end + 1;
         while let Some(rest) = self.text.get(at..).filter(|rest| !rest.is_empty()) {
             let line = rest.split_inclusive('\n').next().unwrap_or_default();
             if (self.is_lenient || !name.is_empty()) && line.trim() == name {
@@ -294,18 +297,21 @@ impl Parser<'_> {
                 let common = lines.iter().filter(|line| !line.trim().is_empty()).map(indent).min().unwrap_or(0);
                 let cut = if is_indented { common } else { 0 };
                 // The line break after the closing name separates the heredoc from what follows.
-                self.at = at + line.trim_end().len();
+                self.offset = at + line.trim_end().len();
                 return Ok(lines.into_iter().map(|line| line.get(cut..).unwrap_or("\n")).collect());
             }
             lines.push(line);
             at += line.len();
         }
-        Err(SyntaxError { at: begin, why: "a text is not closed: a line with only the name after << is missing" })
+        Err(SyntaxError {
+            offset: begin,
+            reason: "a text is not closed: a line with only the name after << is missing",
+        })
     }
 }
 
 /// Reads a character that JSON writes as two escapes. The text begins after the first backslash.
-fn surrogate_pair(text: &str) -> Option<char> {
+fn parse_surrogate_pair(text: &str) -> Option<char> {
     let (high, low) = text.strip_prefix('u')?.get(..10)?.split_once("\\u")?;
     let units = [u16::from_str_radix(high, 16).ok()?, u16::from_str_radix(low, 16).ok()?];
     char::decode_utf16(units).next()?.ok().filter(|character| character.len_utf16() == 2)
@@ -326,19 +332,19 @@ fn template_len(text: &str) -> Option<usize> {
 }
 
 /// Reads decimal, hexadecimal and octal numbers. A whole number may be written as `80.0` or `8e1`.
-fn number(word: &str) -> Option<Kind> {
+fn parse_number(word: &str) -> Option<ValueKind> {
     let (sign, digits) = word.strip_prefix('-').map_or((1, word), |digits| (-1, digits));
-    let of_radix = |digits, radix| i64::from_str_radix(digits, radix).ok()?.checked_mul(sign).map(Kind::Integer);
+    let of_radix = |digits, radix| i64::from_str_radix(digits, radix).ok()?.checked_mul(sign).map(ValueKind::Integer);
     if let Some(digits) = digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X")) {
         return of_radix(digits, 16);
     }
     if digits.len() > 1 && digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return of_radix(digits, 8);
     }
-    let whole = |number: f64| format!("{number}").parse().ok().map(Kind::Integer);
+    let whole = |number: f64| format!("{number}").parse().ok().map(ValueKind::Integer);
     of_radix(digits, 10).or_else(|| {
         let number = word.parse::<f64>().ok().filter(|number| number.is_finite())?;
-        whole(number).or(Some(Kind::Float(number)))
+        whole(number).or(Some(ValueKind::Float(number)))
     })
 }
 
@@ -349,13 +355,13 @@ mod tests {
     /// Converts a value to JSON.
     fn to_json(value: &Value) -> serde_json::Value {
         match &value.kind {
-            Kind::Null => serde_json::Value::Null,
-            Kind::Flag(flag) => (*flag).into(),
-            Kind::Integer(number) => (*number).into(),
-            Kind::Float(number) => (*number).into(),
-            Kind::Text(text) => text.clone().into(),
-            Kind::List(elements) => elements.iter().map(to_json).collect(),
-            Kind::Object(fields) => fields.iter().map(|(name, value)| (name.clone(), to_json(value))).collect(),
+            ValueKind::Null => serde_json::Value::Null,
+            ValueKind::Bool(flag) => (*flag).into(),
+            ValueKind::Integer(number) => (*number).into(),
+            ValueKind::Float(number) => (*number).into(),
+            ValueKind::Text(text) => text.clone().into(),
+            ValueKind::List(elements) => elements.iter().map(to_json).collect(),
+            ValueKind::Object(fields) => fields.iter().map(|(name, value)| (name.clone(), to_json(value))).collect(),
         }
     }
 
@@ -379,7 +385,7 @@ mod tests {
             ("{ a = 1, \"b c\" = 2 d: 3 }", r#"{"a": 1, "b c": 2, "d": 3}"#),
         ];
         for (hcl, json) in table {
-            for dialect in [Dialect::Definitions, Dialect::Configuration] {
+            for dialect in [Dialect::StrictDefinitions, Dialect::LenientConfig] {
                 let fields = parse(&format!("v = {hcl}"), dialect).unwrap();
                 assert_eq!(to_json(&fields[0].1), serde_json::from_str::<serde_json::Value>(json).unwrap(), "{hcl}");
             }
@@ -401,10 +407,10 @@ mod tests {
             ("a = \"\\", 6, "an unknown escape"),
         ];
         for (text, at, why) in table {
-            let mistake = parse(text, Dialect::Definitions).unwrap_err();
-            assert!(mistake.at == at && mistake.why.contains(why), "{text}: {mistake:?}");
+            let mistake = parse(text, Dialect::StrictDefinitions).unwrap_err();
+            assert!(mistake.offset == at && mistake.reason.contains(why), "{text}: {mistake:?}");
         }
-        assert!(parse(&"a {".repeat(1000), Dialect::Definitions).unwrap_err().why.contains("too deeply"));
+        assert!(parse(&"a {".repeat(1000), Dialect::StrictDefinitions).unwrap_err().reason.contains("too deeply"));
     }
 
     #[test]
@@ -416,8 +422,8 @@ mod tests {
             (",,a = [1 2,,] b = 10s", r#"{"a":[1,2],"b":"10s"}"#),
             ("a = << THE END\nx\nTHE END", r#"{"a":"x\n"}"#),
         ] {
-            let kind = Kind::Object(parse(text, Dialect::Configuration).unwrap());
-            assert_eq!(to_json(&Value { at: 0, kind }).to_string(), json);
+            let kind = ValueKind::Object(parse(text, Dialect::LenientConfig).unwrap());
+            assert_eq!(to_json(&Value { offset: 0, kind }).to_string(), json);
         }
     }
 }

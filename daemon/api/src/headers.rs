@@ -9,7 +9,7 @@ pub const LAST_CONTACT: &str = "X-Consul-Lastcontact";
 /// Request header: a follower answers a write with 307 instead of forwarding it.
 pub const LEADER_REDIRECT: &str = "X-Leader-Redirect";
 /// Node name of the leader, on 307 and 409.
-pub const LEADER: &str = "X-Leader";
+pub const LEADER_NAME: &str = "X-Leader";
 /// URL of the leader's HTTP API, on 307 and 409.
 pub const LEADER_URL: &str = "X-Leader-URL";
 /// Request header: the secret of the client's token.
@@ -21,8 +21,8 @@ pub const DROPPED_REFUSALS: &str = "X-Konsul-Forgotten";
 /// The names of the servers whose refusals a list lacks; empty if all answered. Absent up to version 0.3, where a server lists only its own.
 pub const UNREACHED_SERVERS: &str = "X-Konsul-Unreached";
 /// The time since which all servers that answered have recorded refusals. Absent if one of them has a version up to 0.4.
-pub const RECORDED_SINCE: &str = "X-Konsul-Recorded-Since";
+pub const REFUSALS_RECORDED_SINCE: &str = "X-Konsul-Recorded-Since";
 /// The permission that a client lacks, on 403.
 pub const MISSING_PERMISSION: &str = "X-Konsul-Missing";
 /// Marks a change of services and checks that waits on its host until a server answers.
-pub const PENDING: &str = "X-Konsul-Pending";
+pub const CHANGE_PENDING: &str = "X-Konsul-Pending";

@@ -26,7 +26,7 @@ pub struct KeyChange {
     /// The time in milliseconds since 1970; `null` for values from before cluster version 4.
     pub time: Option<u64>,
     /// The client that made the change.
-    pub writer: Writer,
+    pub writer: ChangeAuthor,
     /// The kind of the change.
     pub kind: ChangeKind,
     /// The value that the change ended; `null` if there was none, or if it was not kept.
@@ -75,9 +75,9 @@ pub enum ChangeKind {
 
 /// A client that changed a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Writer {
+pub struct ChangeAuthor {
     /// What is known of it.
-    pub kind: WriterKind,
+    pub kind: AuthorKind,
     /// The accessor of its token, its user id, or the name of the host that received its request.
     pub id: String,
     /// The description of the token, if the token still exists, `root`, or the name of the host.
@@ -87,7 +87,7 @@ pub struct Writer {
 /// What is known of a client that changed a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum WriterKind {
+pub enum AuthorKind {
     /// Its access token.
     Token,
     /// Its user id, because it used the admin socket.
@@ -108,7 +108,7 @@ pub struct OldValue {
     /// The time at which the value was written, in milliseconds since 1970; `null` if it is not known.
     pub time: Option<u64>,
     /// The client that wrote the value.
-    pub writer: Writer,
+    pub writer: ChangeAuthor,
     /// Flags that the client stored with the value.
     pub flags: u64,
     /// The size of the value in bytes.
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn an_empty_value_differs_from_one_that_is_left_out() {
-        let writer = Writer { kind: WriterKind::User, id: "0".to_owned(), name: String::new() };
+        let writer = ChangeAuthor { kind: AuthorKind::User, id: "0".to_owned(), name: String::new() };
         let old = OldValue { index: 7, time: None, writer, flags: 0, size: 0, value: Some(Vec::new()) };
         let text = serde_json::to_string(&old).unwrap();
         assert!(

@@ -55,7 +55,7 @@ pub struct TenantRequest {
 /// Options for the replacement of signing keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct RotationRequest {
+pub struct KeyRotationRequest {
     /// Whether the keys were stolen. Tokens that they signed are then no longer accepted.
     pub compromised: bool,
 }

@@ -1,6 +1,6 @@
 //! `GET /v1/cluster/keys/{key}`: one level of the tree of keys, page by page.
 
-use crate::history::Writer;
+use crate::history::ChangeAuthor;
 use serde::{Deserialize, Serialize};
 
 /// A part of one level.
@@ -32,7 +32,7 @@ pub struct KeySummary {
     /// The time of the last change, in milliseconds since 1970; `null`: it is unknown.
     pub time: Option<u64>,
     /// The client that wrote the value, as in `/v1/cluster/history`; `null`: it is unknown.
-    pub writer: Option<Writer>,
+    pub writer: Option<ChangeAuthor>,
     /// The session that holds the lock.
     pub lock: Option<String>,
 }

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 /// contains `//`, a segment `.` or `..`, or a non-printing character. Such keys are created by transactions and imports. Escape
 /// every character except the unreserved ones, including the slash (`/v1/kv/%2Fetc%2Fmotd?literal`), because libraries and proxies
 /// clean paths, too. A server that does not know the parameter answers 301 or 400 and does nothing.
-pub const LITERAL: &str = "literal";
+pub const LITERAL_KEY_PARAMETER: &str = "literal";
 
 /// The key in which `konsulctl notify` records what it has announced. Lists of what users changed omit it.
-pub const NOTIFICATIONS: &str = "konsul/notifications";
+pub const NOTIFICATIONS_KEY: &str = "konsul/notifications";
 
 /// One entry. The JSON fields are in the order in which Consul writes them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

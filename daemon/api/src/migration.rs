@@ -7,7 +7,7 @@ use serde_json::Value;
 /// What is needed to register the services and checks of one host with an agent of Consul. It may contain secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Definitions {
+pub struct HostDefinitions {
     /// The services of the host.
     pub services: Vec<DefinedService>,
     /// The checks of the host and of its services.

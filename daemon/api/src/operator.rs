@@ -38,7 +38,7 @@ pub struct RaftServer {
 /// `POST /v1/operator/raft/transfer-leader`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct TransferLeader {
+pub struct TransferLeaderResult {
     /// Whether another node is the leader now.
     pub success: bool,
 }

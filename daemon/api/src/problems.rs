@@ -27,7 +27,7 @@ pub struct Problems {
     pub unknown: Vec<String>,
     /// The condition of the cluster.
     pub cluster: ClusterSummary,
-    /// The newest changes of keys, as `/v1/cluster/history` returns them, without those of [`crate::kv::NOTIFICATIONS`].
+    /// The newest changes of keys, as `/v1/cluster/history` returns them, without those of [`crate::kv::NOTIFICATIONS_KEY`].
     #[serde(default)]
     pub changes: Vec<KeyChange>,
 }
@@ -124,7 +124,7 @@ pub enum Severity {
 
 impl Severity {
     /// Returns the spelling in the API.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Severity::Critical => "critical",
             Severity::Warning => "warning",

@@ -124,7 +124,7 @@ struct Remedy {
     /// May contain [`NAME_PLACEHOLDER`].
     command: &'static str,
     advice: &'static str,
-    is_on_host: bool,
+    runs_on_affected_host: bool,
 }
 
 /// Stands for the name of the service or host in a command.
@@ -137,79 +137,81 @@ impl Remedy {
 }
 
 /// Returns a row whose command runs on any server.
-fn on_any_server(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
-    Remedy { kind, runbook, command, advice: "", is_on_host: false }
+fn server_remedy(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
+    Remedy { kind, runbook, command, advice: "", runs_on_affected_host: false }
 }
 
 /// Returns a row whose command runs on the host that has the problem.
-fn on_host(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
-    Remedy { is_on_host: true, ..on_any_server(kind, runbook, command) }
+fn host_remedy(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
+    Remedy { runs_on_affected_host: true, ..server_remedy(kind, runbook, command) }
 }
 
 impl Reason {
     fn remedy(self) -> Remedy {
         use ProblemKind::{Backup, Certificate, Host, Maintenance, Member, Notification, Quorum, Service};
         match self {
-            Self::NoLeader => on_any_server(Quorum, "no-leader.md", "sudo konsulctl cluster status")
+            Self::NoLeader => server_remedy(Quorum, "no-leader.md", "sudo konsulctl cluster status")
                 .advice("start the nodes that are down, or repair the network; to find them"),
-            Self::ToleranceReduced => on_any_server(Quorum, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
-            Self::TwoVoters => on_any_server(Quorum, "add-node.md", "sudo konsulctl cluster generate-token")
+            Self::ToleranceReduced => server_remedy(Quorum, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
+            Self::TwoVoters => server_remedy(Quorum, "add-node.md", "sudo konsulctl cluster generate-token")
                 .advice("add a third voter"),
             Self::SplitBrain => {
-                on_any_server(Quorum, "split-brain.md", "sudo konsulctl recover rejoin --allow-lost-writes -")
+                server_remedy(Quorum, "split-brain.md", "sudo konsulctl recover rejoin --allow-lost-writes -")
                     .advice("send all clients to one side, and create a token there; on each server of the other side")
             }
-            Self::StateFull => on_any_server(Quorum, "disk-full.md", "konsulctl health --ready")
+            Self::StateFull => server_remedy(Quorum, "disk-full.md", "konsulctl health --ready")
                 .advice("delete keys, or raise storage.map_size on every node, then check"),
-            Self::ServiceFailing => on_any_server(Service, "services-failing.md", "konsulctl services NAME"),
-            Self::MemberDown => on_host(Member, "node-down.md", "systemctl status konsul"),
-            Self::MemberUnhealthy => on_any_server(Member, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
-            Self::NoProgress => on_host(Member, "replication-lag.md", "sudo konsulctl doctor"),
+            Self::ServiceFailing => server_remedy(Service, "services-failing.md", "konsulctl services NAME"),
+            Self::MemberDown => host_remedy(Member, "node-down.md", "systemctl status konsul"),
+            Self::MemberUnhealthy => server_remedy(Member, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
+            Self::NoProgress => host_remedy(Member, "replication-lag.md", "sudo konsulctl doctor"),
             Self::DiskFull => {
-                on_host(Member, "disk-full.md", "konsulctl health --ready").advice("free space, then check")
+                host_remedy(Member, "disk-full.md", "konsulctl health --ready").advice("free space, then check")
             }
-            Self::DiskReadOnly => on_host(Member, "disk-full.md", "sudo journalctl --dmesg"),
-            Self::DiskStalled => on_host(Member, "slow-disk.md", "sudo journalctl --dmesg"),
-            Self::HostSilent => on_any_server(Host, "agent-silent.md", "konsulctl nodes NAME"),
-            Self::HostCheckFailing => on_any_server(Host, "services-failing.md", "konsulctl nodes NAME"),
-            Self::DefinitionsIgnored => on_host(Host, "services-failing.md", "sudo konsuld --check-config"),
-            Self::DatacenterDiffers => on_host(Host, "dns-failing.md", "sudo systemctl restart konsul")
+            Self::DiskReadOnly => host_remedy(Member, "disk-full.md", "sudo journalctl --dmesg"),
+            Self::DiskStalled => host_remedy(Member, "slow-disk.md", "sudo journalctl --dmesg"),
+            Self::HostSilent => server_remedy(Host, "agent-silent.md", "konsulctl nodes NAME"),
+            Self::HostCheckFailing => server_remedy(Host, "services-failing.md", "konsulctl nodes NAME"),
+            Self::DefinitionsIgnored => host_remedy(Host, "services-failing.md", "sudo konsuld --check-config"),
+            Self::DatacenterDiffers => host_remedy(Host, "dns-failing.md", "sudo systemctl restart konsul")
                 .advice("set http.datacenter as on the other servers, then run"),
-            Self::CertificateExpiring => on_host(Certificate, "certificates.md", "sudo journalctl --unit konsul"),
-            Self::CaExpiring => on_any_server(Certificate, "certificates.md", "sudo konsulctl ca status"),
+            Self::CertificateExpiring => host_remedy(Certificate, "certificates.md", "sudo journalctl --unit konsul"),
+            Self::CaExpiring => server_remedy(Certificate, "certificates.md", "sudo konsulctl ca status"),
             Self::BackupOverdue | Self::BackupUntested => {
-                on_any_server(Backup, "backup-restore.md", "sudo konsulctl snapshot status")
+                server_remedy(Backup, "backup-restore.md", "sudo konsulctl snapshot status")
             }
-            Self::BackupFailed => on_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-backup")
+            Self::BackupFailed => host_remedy(Backup, "backup-restore.md", "sudo systemctl restart konsul-backup")
                 .advice("correct the cause; then there and on the leader"),
             Self::BackupTestFailed => {
-                on_any_server(Backup, "backup-restore.md", "sudo systemctl restart konsul-verify")
+                server_remedy(Backup, "backup-restore.md", "sudo systemctl restart konsul-verify")
                     .advice("correct the cause; then on each server")
             }
-            Self::LogNotArchived => on_host(Backup, "deleted-by-mistake.md", "sudo journalctl --unit konsul-archive"),
+            Self::LogNotArchived => {
+                host_remedy(Backup, "deleted-by-mistake.md", "sudo journalctl --unit konsul-archive")
+            }
             Self::BackupSettingsWrong => {
-                on_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive konsul-notify")
+                host_remedy(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive konsul-notify")
                     .advice("correct the file, then run")
             }
             Self::BackupSettingsDiffer => {
-                on_host(Backup, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
+                host_remedy(Backup, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
                     .advice("copy /etc/konsul/backup.conf and the keys in /etc/credstore from that server, then run")
             }
             Self::BackupSettingsOutdated => {
-                on_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive")
+                host_remedy(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive")
             }
             Self::ReceiverDiffers => {
-                on_host(Notification, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
+                host_remedy(Notification, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
                     .advice("set KONSUL_NOTIFY_TO in /etc/konsul/backup.conf as on that server, then run")
             }
             Self::HostMaintenance => {
-                on_host(Maintenance, "services-failing.md", "konsulctl maintenance off").advice("to end it")
+                host_remedy(Maintenance, "services-failing.md", "konsulctl maintenance off").advice("to end it")
             }
             Self::ServiceMaintenance => {
-                on_host(Maintenance, "services-failing.md", "konsulctl maintenance off NAME").advice("to end it")
+                host_remedy(Maintenance, "services-failing.md", "konsulctl maintenance off NAME").advice("to end it")
             }
             Self::NotificationsRefused => {
-                on_any_server(Notification, "secure-cluster.md", "sudo konsulctl notify --test").advice("on the leader")
+                server_remedy(Notification, "secure-cluster.md", "sudo konsulctl notify --test").advice("on the leader")
             }
         }
     }
@@ -227,13 +229,13 @@ impl Reason {
     /// Returns the next step for a problem with this name on this host. If a shell could misunderstand the name, the command keeps the
     /// placeholder: without any name, it could act on the whole host.
     pub fn next_step(self, name: &str, host: &str) -> NextStep {
-        let Remedy { command, advice, is_on_host, .. } = self.remedy();
+        let Remedy { command, advice, runs_on_affected_host, .. } = self.remedy();
         let is_plain = !name.is_empty()
             && !name.starts_with('-')
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
         NextStep {
             advice: advice.to_owned(),
-            host: if is_on_host { host.to_owned() } else { String::new() },
+            host: if runs_on_affected_host { host.to_owned() } else { String::new() },
             command: if is_plain { command.replace(NAME_PLACEHOLDER, &format!(" {name}")) } else { command.to_owned() },
         }
     }

@@ -10,16 +10,16 @@ const BOM_BYTES_MAX: usize = 3;
 
 /// The reason why bytes are not text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NotText {
+pub enum TextDecodeError {
     /// The bytes are neither UTF-8 nor marked as another encoding: they are text in an old code page, or not text at all.
     #[error("line {line} is not UTF-8 text; save the file as UTF-8")]
-    Utf8 {
+    InvalidUtf8 {
         /// The number of the line, counted from 1.
         line: usize,
     },
     /// The text ends with an incomplete character.
     #[error("the text is in UTF-16, and a character of it is incomplete; save the file as UTF-8")]
-    Utf16,
+    TruncatedUtf16,
 }
 
 /// Formats bytes as hexadecimal digits.
@@ -72,32 +72,32 @@ pub struct Decoder {
     /// The encoding; `None` until enough bytes have arrived to detect it.
     encoding: Option<Encoding>,
     /// The beginning of a byte order mark or of a character. The next piece completes it.
-    pending: Vec<u8>,
+    incomplete_bytes: Vec<u8>,
 }
 
 impl Decoder {
     /// Returns the next piece as UTF-8. Text that is already UTF-8 is not validated.
-    pub fn push<'p>(&mut self, piece: &'p [u8]) -> Result<Cow<'p, [u8]>, NotText> {
+    pub fn push<'p>(&mut self, piece: &'p [u8]) -> Result<Cow<'p, [u8]>, TextDecodeError> {
         let mut bytes = Cow::Borrowed(piece);
-        if !self.pending.is_empty() {
-            self.pending.extend_from_slice(piece);
-            bytes = Cow::Owned(std::mem::take(&mut self.pending));
+        if !self.incomplete_bytes.is_empty() {
+            self.incomplete_bytes.extend_from_slice(piece);
+            bytes = Cow::Owned(std::mem::take(&mut self.incomplete_bytes));
         }
         if self.encoding.is_none() && bytes.len() < BOM_BYTES_MAX {
-            self.pending = bytes.into_owned();
+            self.incomplete_bytes = bytes.into_owned();
             return Ok(Cow::Borrowed(&[]));
         }
-        self.decoded(bytes)
+        self.convert_to_utf8(bytes)
     }
 
     /// Returns the bytes that were still held back at the end of the text.
-    pub fn end(mut self) -> Result<Vec<u8>, NotText> {
-        let held = std::mem::take(&mut self.pending);
-        let last = self.decoded(Cow::Owned(held))?.into_owned();
-        if self.pending.is_empty() { Ok(last) } else { Err(NotText::Utf16) }
+    pub fn finish(mut self) -> Result<Vec<u8>, TextDecodeError> {
+        let held = std::mem::take(&mut self.incomplete_bytes);
+        let last = self.convert_to_utf8(Cow::Owned(held))?.into_owned();
+        if self.incomplete_bytes.is_empty() { Ok(last) } else { Err(TextDecodeError::TruncatedUtf16) }
     }
 
-    fn decoded<'p>(&mut self, bytes: Cow<'p, [u8]>) -> Result<Cow<'p, [u8]>, NotText> {
+    fn convert_to_utf8<'p>(&mut self, bytes: Cow<'p, [u8]>) -> Result<Cow<'p, [u8]>, TextDecodeError> {
         let (encoding, mark) = self.encoding.map_or_else(|| Encoding::detect(&bytes), |known| (known, 0));
         self.encoding = Some(encoding);
         let from_pair = match encoding {
@@ -118,42 +118,44 @@ impl Decoder {
         // A high surrogate is held back until the low surrogate arrives.
         let waits = units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit));
         let held_from = bytes.len() - odd.len() - if waits { 2 } else { 0 };
-        self.pending = bytes[held_from..].to_vec();
+        self.incomplete_bytes = bytes[held_from..].to_vec();
         units.truncate(units.len() - usize::from(waits));
-        String::from_utf16(&units).map(|text| Cow::Owned(text.into_bytes())).map_err(|_half| NotText::Utf16)
+        String::from_utf16(&units)
+            .map(|text| Cow::Owned(text.into_bytes()))
+            .map_err(|_half| TextDecodeError::TruncatedUtf16)
     }
 }
 
 /// Converts the bytes of a text file to UTF-8. The result is not validated, because a certificate may have comments in any encoding.
-pub fn to_utf8(bytes: &[u8]) -> Result<Vec<u8>, NotText> {
+pub fn to_utf8(bytes: &[u8]) -> Result<Vec<u8>, TextDecodeError> {
     let mut decoder = Decoder::default();
     let mut all = decoder.push(bytes)?.into_owned();
-    all.extend(decoder.end()?);
+    all.extend(decoder.finish()?);
     Ok(all)
 }
 
 /// Decodes the text of a file.
-pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
+pub fn decode(bytes: &[u8]) -> Result<String, TextDecodeError> {
     String::from_utf8(to_utf8(bytes)?).map_err(|error| {
         let good = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        NotText::Utf8 { line: 1 + good.iter().filter(|byte| **byte == b'\n').count() }
+        TextDecodeError::InvalidUtf8 { line: 1 + good.iter().filter(|byte| **byte == b'\n').count() }
     })
 }
 
 /// Decodes a PEM file, whose comments may have any encoding. A block begins on a line of its own afterwards, also if `cat` has joined
 /// files that have a byte order mark or lack the last line break. Parsers would skip such a block without an error.
-pub fn pem(bytes: &[u8]) -> Result<Vec<u8>, NotText> {
+pub fn decode_pem_file(bytes: &[u8]) -> Result<Vec<u8>, TextDecodeError> {
     let text = String::from_utf8_lossy(&to_utf8(bytes)?).replace('\u{feff}', "");
     Ok(text.replace("----------BEGIN ", "-----\n-----BEGIN ").into_bytes())
 }
 
 /// Whether a character is invisible, but changes the order or the position of the characters around it.
-fn is_hidden(c: char) -> bool {
+fn is_invisible_format_char(c: char) -> bool {
     matches!(c, '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
 }
 
 /// Escapes control characters and bytes that are not text, as in `\x1b`, so that a terminal does not execute them.
-fn escaped(bytes: &[u8], keep: &[char]) -> String {
+fn escape_control_chars(bytes: &[u8], keep: &[char]) -> String {
     let mut shown = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
@@ -162,7 +164,7 @@ fn escaped(bytes: &[u8], keep: &[char]) -> String {
                 c if c.is_ascii_control() && !matches!(c, '\n' | '\r' | '\t') => {
                     shown.push_str(&format!("\\x{:02x}", u32::from(c)));
                 }
-                c if c.is_control() || is_hidden(c) => shown.extend(c.escape_default()),
+                c if c.is_control() || is_invisible_format_char(c) => shown.extend(c.escape_default()),
                 c => shown.push(c),
             }
         }
@@ -173,19 +175,19 @@ fn escaped(bytes: &[u8], keep: &[char]) -> String {
 
 /// Escapes a name from another program or user for a terminal. The result is always one line.
 pub fn escape_name(bytes: &[u8]) -> String {
-    escaped(bytes, &[])
+    escape_control_chars(bytes, &[])
 }
 
 /// Escapes text from another program or user for a terminal, and keeps its lines.
 pub fn escape_text(bytes: &[u8]) -> String {
-    escaped(bytes, &['\n', '\t']).replace("\\r\n", "\n")
+    escape_control_chars(bytes, &['\n', '\t']).replace("\\r\n", "\n")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    fn encode_as_utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(to_bytes).collect()
     }
 
@@ -205,10 +207,10 @@ mod tests {
             let files = [
                 text.as_bytes().to_vec(),
                 marked.clone().into_bytes(),
-                utf16(&marked, u16::to_le_bytes),
-                utf16(&marked, u16::to_be_bytes),
-                utf16(text, u16::to_le_bytes),
-                utf16(text, u16::to_be_bytes),
+                encode_as_utf16(&marked, u16::to_le_bytes),
+                encode_as_utf16(&marked, u16::to_be_bytes),
+                encode_as_utf16(text, u16::to_le_bytes),
+                encode_as_utf16(text, u16::to_be_bytes),
             ];
             for file in files {
                 assert_eq!(decode(&file).as_deref(), Ok(text), "{file:x?}");
@@ -216,7 +218,7 @@ mod tests {
                     let mut decoder = Decoder::default();
                     let mut found = Vec::new();
                     file.chunks(step).for_each(|piece| found.extend_from_slice(&decoder.push(piece).unwrap()));
-                    found.extend(decoder.end().unwrap());
+                    found.extend(decoder.finish().unwrap());
                     assert_eq!(found, text.as_bytes(), "{file:x?} in steps of {step}");
                 }
             }
@@ -225,10 +227,14 @@ mod tests {
 
     #[test]
     fn invalid_text_is_reported_with_its_cause() {
-        assert_eq!(decode(b"a\nb\ncaf\xe9"), Err(NotText::Utf8 { line: 3 }));
-        assert_eq!(decode(b"\xff\xfea\0b"), Err(NotText::Utf16));
-        assert_eq!(decode(b"\xff\xfe\x3d\xd8"), Err(NotText::Utf16), "half of a pair at the end");
-        assert_eq!(decode(b"\xff\xfe\x3d\xd8a\0"), Err(NotText::Utf16), "half of a pair before something else");
+        assert_eq!(decode(b"a\nb\ncaf\xe9"), Err(TextDecodeError::InvalidUtf8 { line: 3 }));
+        assert_eq!(decode(b"\xff\xfea\0b"), Err(TextDecodeError::TruncatedUtf16));
+        assert_eq!(decode(b"\xff\xfe\x3d\xd8"), Err(TextDecodeError::TruncatedUtf16), "half of a pair at the end");
+        assert_eq!(
+            decode(b"\xff\xfe\x3d\xd8a\0"),
+            Err(TextDecodeError::TruncatedUtf16),
+            "half of a pair before something else"
+        );
         assert_eq!(to_utf8(b"\xef\xbb\xbfcaf\xe9"), Ok(b"caf\xe9".to_vec()), "comments may be in any encoding");
     }
 
@@ -236,7 +242,7 @@ mod tests {
     fn blocks_of_joined_pem_files_begin_on_their_own_lines() {
         let block = "-----BEGIN X-----\nAAAA\n-----END X-----";
         for joint in ["", "\n", "\u{feff}", "\n\u{feff}"] {
-            let joined = pem(format!("{block}{joint}{block}").as_bytes());
+            let joined = decode_pem_file(format!("{block}{joint}{block}").as_bytes());
             assert_eq!(joined, Ok(format!("{block}\n{block}").into_bytes()), "{joint:?}");
         }
     }

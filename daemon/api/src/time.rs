@@ -21,8 +21,8 @@ pub fn parse_rfc3339(text: &str) -> Option<u64> {
     let (date, time) = text.split_once(['T', 't'])?;
     let (clock, offset) = time.split_at_checked(time.find(['Z', 'z', '+', '-'])?)?;
     let (whole, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
-    let [year, month, day] = numbers(date, '-')?;
-    let [hours, minutes, seconds] = numbers(whole, ':')?;
+    let [year, month, day] = parse_separated_numbers(date, '-')?;
+    let [hours, minutes, seconds] = parse_separated_numbers(whole, ':')?;
     let is_number = !fraction.is_empty() && fraction.bytes().all(|byte| byte.is_ascii_digit());
     if !is_number || hours > 23 || minutes > 59 || seconds > 60 {
         return None;
@@ -32,7 +32,7 @@ pub fn parse_rfc3339(text: &str) -> Option<u64> {
     let utc = if ["Z", "z"].contains(&offset) {
         local
     } else {
-        let [hours, minutes] = numbers(&offset[1..], ':')?;
+        let [hours, minutes] = parse_separated_numbers(&offset[1..], ':')?;
         let ahead = (hours * 60 + minutes) * 60;
         if offset.starts_with('+') { local.checked_sub(ahead)? } else { local + ahead }
     };
@@ -40,7 +40,7 @@ pub fn parse_rfc3339(text: &str) -> Option<u64> {
 }
 
 /// Parses `COUNT` numbers of at most four digits each.
-fn numbers<const COUNT: usize>(text: &str, separator: char) -> Option<[u64; COUNT]> {
+fn parse_separated_numbers<const COUNT: usize>(text: &str, separator: char) -> Option<[u64; COUNT]> {
     let number = |part: &str| part.parse().ok().filter(|_| part.len() <= 4 && !part.starts_with('+'));
     text.split(separator).map(number).collect::<Option<Vec<u64>>>()?.try_into().ok()
 }

@@ -17,10 +17,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest as _, Sha256};
 use std::fmt;
 
-const JOIN: &str = "konsul-join-v1";
-const AGENT: &str = "konsul-agent-v1";
-const BOOTSTRAP: &str = "konsul-bootstrap-v1";
-const BASE32: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
+const JOIN_PREFIX: &str = "konsul-join-v1";
+const AGENT_PREFIX: &str = "konsul-agent-v1";
+const BOOTSTRAP_PREFIX: &str = "konsul-bootstrap-v1";
+const BASE32_ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 const ID_BYTES: usize = 5;
 /// The length of the secret.
 pub const SECRET_BYTES: usize = 20;
@@ -42,17 +42,17 @@ pub enum Purpose {
     /// Joining the cluster whose CA has a key with this SHA-256.
     Join {
         /// SHA-256 of the SPKI.
-        pin: [u8; 32],
+        ca_pin: [u8; 32],
     },
     /// Using the cluster whose CA has a key with this SHA-256, from a host that is not a member.
     Agent {
         /// SHA-256 of the SPKI.
-        pin: [u8; 32],
+        ca_pin: [u8; 32],
     },
     /// Forming a cluster of this many fresh nodes.
     Bootstrap {
         /// How many.
-        nodes: u32,
+        node_count: u32,
     },
 }
 
@@ -83,24 +83,24 @@ pub enum BadToken {
     #[error("the token is empty; create one with `konsulctl cluster generate-token`")]
     Empty,
     #[error(
-        "this is not a token, because it does not begin with `{JOIN}.`, `{AGENT}.` or `{BOOTSTRAP}.`; copy the whole line \
+        "this is not a token, because it does not begin with `{JOIN_PREFIX}.`, `{AGENT_PREFIX}.` or `{BOOTSTRAP_PREFIX}.`; copy the whole line \
          that `konsulctl cluster generate-token` printed"
     )]
-    NoToken,
+    UnknownPrefix,
     #[error("the token has the newer version {version}; upgrade this binary, or create a token with an older one")]
-    Newer { version: String },
+    NewerVersion { version: String },
     #[error(
         "the token has {found} parts between its dots, not {expected}: it is incomplete, or contains additional text"
     )]
-    Parts { found: usize, expected: usize },
+    WrongPartCount { found: usize, expected: usize },
     #[error("the checksum of the token is wrong, so a character is wrong, missing or was added; copy it again")]
-    Checksum,
+    WrongChecksum,
     #[error("the token's {part} is not {expected}; create a new token")]
-    Part { part: &'static str, expected: &'static str },
+    InvalidPart { part: &'static str, expected: &'static str },
     #[error("the token's contact point `{contact}` is not a host:port; write it after the @, as in @10.0.0.1:8300")]
-    Contact { contact: String },
+    InvalidContact { contact: String },
     #[error("the token has {found} contact points, but at most {CONTACTS_MAX} are allowed")]
-    Contacts { found: usize },
+    TooManyContacts { found: usize },
 }
 
 impl TokenId {
@@ -112,7 +112,7 @@ impl TokenId {
     /// Parses an id; `None`: the text is not an id.
     pub fn parse(text: &str) -> Option<TokenId> {
         let bytes: [u8; 8] = text.as_bytes().try_into().ok()?;
-        bytes.iter().all(|byte| BASE32.contains(byte)).then_some(TokenId(bytes))
+        bytes.iter().all(|byte| BASE32_ALPHABET.contains(byte)).then_some(TokenId(bytes))
     }
 
     /// Returns the id as users see it.
@@ -132,7 +132,7 @@ impl Token {
     /// nodes.
     pub fn from_random(purpose: Purpose, contacts: Vec<String>, random: &[u8; RANDOM_BYTES]) -> Token {
         let (id, secret) = random.split_at(ID_BYTES);
-        let id = base32(id).as_bytes().try_into().expect("five bytes are eight characters");
+        let id = to_base32(id).as_bytes().try_into().expect("five bytes are eight characters");
         let secret = Secret(secret.try_into().expect("split there"));
         let is_local_admin_only = matches!(purpose, Purpose::Bootstrap { .. });
         Token { id: TokenId(id), purpose, secret, contacts, is_local_admin_only }
@@ -147,34 +147,39 @@ impl Token {
         };
         let parts: Vec<&str> = body.split('.').collect();
         let [kind, fields @ .., checksum] = parts.as_slice() else {
-            return Err(if body.is_empty() { BadToken::Empty } else { BadToken::NoToken });
+            return Err(if body.is_empty() { BadToken::Empty } else { BadToken::UnknownPrefix });
         };
-        check_kind(kind)?;
+        check_prefix(kind)?;
         let [id, second, third] = fields else {
-            return Err(BadToken::Parts { found: parts.len(), expected: 5 });
+            return Err(BadToken::WrongPartCount { found: parts.len(), expected: 5 });
         };
         let covered = &body[..body.len() - checksum.len() - 1];
         if *checksum != checksum_of(covered) {
-            return Err(BadToken::Checksum);
+            return Err(BadToken::WrongChecksum);
         }
-        let id = TokenId::parse(id).ok_or(BadToken::Part { part: "id", expected: "8 characters of a-z and 2-7" })?;
+        let id =
+            TokenId::parse(id).ok_or(BadToken::InvalidPart { part: "id", expected: "8 characters of a-z and 2-7" })?;
         let (purpose, secret) = match *kind {
-            JOIN => (Purpose::Join { pin: parse_pin(third)? }, second),
-            AGENT => (Purpose::Agent { pin: parse_pin(third)? }, second),
-            _bootstrap => (Purpose::Bootstrap { nodes: parse_nodes(second)? }, third),
+            JOIN_PREFIX => (Purpose::Join { ca_pin: parse_ca_pin(third)? }, second),
+            AGENT_PREFIX => (Purpose::Agent { ca_pin: parse_ca_pin(third)? }, second),
+            _bootstrap => (Purpose::Bootstrap { node_count: parse_node_count(second)? }, third),
         };
-        let is_local_admin_only = *kind == BOOTSTRAP && second.starts_with('0');
+        let is_local_admin_only = *kind == BOOTSTRAP_PREFIX && second.starts_with('0');
         Ok(Token { id, purpose, secret: parse_secret(secret)?, contacts, is_local_admin_only })
     }
 
     /// Returns the text that users copy. It contains the secret: print it only for the client that requested the token.
     pub fn render(&self) -> String {
-        let secret = base32(&self.secret.0);
+        let secret = to_base32(&self.secret.0);
         let mark = if self.is_local_admin_only { "0" } else { "" };
         let covered = match self.purpose {
-            Purpose::Join { pin } => format!("{JOIN}.{}.{secret}.{}", self.id, URL_SAFE_NO_PAD.encode(pin)),
-            Purpose::Agent { pin } => format!("{AGENT}.{}.{secret}.{}", self.id, URL_SAFE_NO_PAD.encode(pin)),
-            Purpose::Bootstrap { nodes } => format!("{BOOTSTRAP}.{}.{mark}{nodes}.{secret}", self.id),
+            Purpose::Join { ca_pin } => {
+                format!("{JOIN_PREFIX}.{}.{secret}.{}", self.id, URL_SAFE_NO_PAD.encode(ca_pin))
+            }
+            Purpose::Agent { ca_pin } => {
+                format!("{AGENT_PREFIX}.{}.{secret}.{}", self.id, URL_SAFE_NO_PAD.encode(ca_pin))
+            }
+            Purpose::Bootstrap { node_count } => format!("{BOOTSTRAP_PREFIX}.{}.{mark}{node_count}.{secret}", self.id),
         };
         let at = if self.contacts.is_empty() { String::new() } else { format!("@{}", self.contacts.join(",")) };
         format!("{covered}.{}{at}", checksum_of(&covered))
@@ -202,7 +207,7 @@ impl Token {
 
     /// Adds addresses before those that the token contains.
     #[must_use]
-    pub fn with_contacts(mut self, first: Vec<String>) -> Token {
+    pub fn prepend_contacts(mut self, first: Vec<String>) -> Token {
         self.contacts.splice(0..0, first);
         self.contacts.truncate(CONTACTS_MAX);
         self
@@ -214,47 +219,47 @@ impl Token {
     }
 }
 
-fn check_kind(kind: &str) -> Result<(), BadToken> {
-    const KINDS: [&str; 3] = [JOIN, AGENT, BOOTSTRAP];
-    if KINDS.contains(&kind) {
+fn check_prefix(kind: &str) -> Result<(), BadToken> {
+    const KNOWN_PREFIXES: [&str; 3] = [JOIN_PREFIX, AGENT_PREFIX, BOOTSTRAP_PREFIX];
+    if KNOWN_PREFIXES.contains(&kind) {
         return Ok(());
     }
-    let family = KINDS.map(|known| known.trim_end_matches(|c: char| c.is_ascii_digit()));
+    let family = KNOWN_PREFIXES.map(|known| known.trim_end_matches(|c: char| c.is_ascii_digit()));
     let version = family.iter().find_map(|family| kind.strip_prefix(family));
     match version.filter(|v| !v.is_empty() && v.len() <= 4 && v.bytes().all(|b| b.is_ascii_digit())) {
-        Some(version) => Err(BadToken::Newer { version: format!("v{version}") }),
-        None => Err(BadToken::NoToken),
+        Some(version) => Err(BadToken::NewerVersion { version: format!("v{version}") }),
+        None => Err(BadToken::UnknownPrefix),
     }
 }
 
-fn parse_pin(text: &str) -> Result<[u8; 32], BadToken> {
+fn parse_ca_pin(text: &str) -> Result<[u8; 32], BadToken> {
     let bytes = URL_SAFE_NO_PAD.decode(text).ok().and_then(|bytes| bytes.try_into().ok());
-    bytes.ok_or(BadToken::Part { part: "pin", expected: "43 characters of base64url" })
+    bytes.ok_or(BadToken::InvalidPart { part: "pin", expected: "43 characters of base64url" })
 }
 
-fn parse_nodes(text: &str) -> Result<u32, BadToken> {
+fn parse_node_count(text: &str) -> Result<u32, BadToken> {
     let nodes = text.parse().ok().filter(|nodes| (1..=BOOTSTRAP_NODES_MAX).contains(nodes));
-    nodes.ok_or(BadToken::Part { part: "number of nodes", expected: "1 to 15" })
+    nodes.ok_or(BadToken::InvalidPart { part: "number of nodes", expected: "1 to 15" })
 }
 
 fn parse_secret(text: &str) -> Result<Secret, BadToken> {
     let bytes = from_base32(text).and_then(|bytes| bytes.try_into().ok());
-    bytes.map(Secret).ok_or(BadToken::Part { part: "secret", expected: "32 characters of a-z and 2-7" })
+    bytes.map(Secret).ok_or(BadToken::InvalidPart { part: "secret", expected: "32 characters of a-z and 2-7" })
 }
 
 fn parse_contacts(text: &str) -> Result<Vec<String>, BadToken> {
     let contacts: Vec<String> = text.split(',').map(|contact| contact.trim().to_owned()).collect();
     if contacts.len() > CONTACTS_MAX {
-        return Err(BadToken::Contacts { found: contacts.len() });
+        return Err(BadToken::TooManyContacts { found: contacts.len() });
     }
-    match contacts.iter().find(|contact| !is_contact(contact)) {
-        Some(contact) => Err(BadToken::Contact { contact: contact.clone() }),
+    match contacts.iter().find(|contact| !is_contact_address(contact)) {
+        Some(contact) => Err(BadToken::InvalidContact { contact: contact.clone() }),
         None => Ok(contacts),
     }
 }
 
 /// Whether a text is a valid contact point of a token: `host:port`.
-pub fn is_contact(text: &str) -> bool {
+pub fn is_contact_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let host_fits = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         Some(v6) => v6.parse::<std::net::Ipv6Addr>().is_ok(),
@@ -265,26 +270,26 @@ pub fn is_contact(text: &str) -> bool {
 
 /// Returns a checksum of 20 bits. It detects typing errors, not manipulation.
 fn checksum_of(covered: &str) -> String {
-    let mut text = base32(&Sha256::digest(covered)[..5]);
+    let mut text = to_base32(&Sha256::digest(covered)[..5]);
     text.truncate(CHECKSUM_CHARS);
     text
 }
 
 /// Encodes groups of five bytes as eight characters each. The length of `bytes` is a multiple of five.
-fn base32(bytes: &[u8]) -> String {
+fn to_base32(bytes: &[u8]) -> String {
     debug_assert!(bytes.len().is_multiple_of(5), "{} bytes", bytes.len());
     let mut text = String::with_capacity(bytes.len() / 5 * 8);
     for five in bytes.chunks_exact(5) {
         let bits = five.iter().fold(0u64, |bits, byte| bits << 8 | u64::from(*byte));
         for shift in (0..8).rev().map(|n| n * 5) {
             let digit = usize::try_from(bits >> shift & 31).expect("five bits");
-            text.push(char::from(BASE32[digit]));
+            text.push(char::from(BASE32_ALPHABET[digit]));
         }
     }
     text
 }
 
-/// The inverse of [`base32`]. It accepts only the characters of that encoding, and only whole groups of eight.
+/// The inverse of [`to_base32`]. It accepts only the characters of that encoding, and only whole groups of eight.
 fn from_base32(text: &str) -> Option<Vec<u8>> {
     if !text.len().is_multiple_of(8) {
         return None;
@@ -293,7 +298,7 @@ fn from_base32(text: &str) -> Option<Vec<u8>> {
     for eight in text.as_bytes().chunks_exact(8) {
         let mut bits = 0u64;
         for char in eight {
-            let digit = BASE32.iter().position(|c| c == char)?;
+            let digit = BASE32_ALPHABET.iter().position(|c| c == char)?;
             bits = bits << 5 | u64::try_from(digit).expect("five bits");
         }
         bytes.extend_from_slice(&bits.to_be_bytes()[3..]);
@@ -305,12 +310,12 @@ fn from_base32(text: &str) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    const PIN: [u8; 32] = [7; 32];
+    const SAMPLE_CA_PIN: [u8; 32] = [7; 32];
 
     fn join_token() -> Token {
         Token {
             id: TokenId(*b"abcdefg2"),
-            purpose: Purpose::Join { pin: PIN },
+            purpose: Purpose::Join { ca_pin: SAMPLE_CA_PIN },
             secret: Secret(*b"0123456789abcdefghij"),
             contacts: vec!["10.0.0.1:8300".to_owned(), "[::1]:8300".to_owned(), "n3.example.net:8300".to_owned()],
             is_local_admin_only: false,
@@ -318,7 +323,7 @@ mod tests {
     }
 
     fn bootstrap_token() -> Token {
-        Token { purpose: Purpose::Bootstrap { nodes: 3 }, contacts: Vec::new(), ..join_token() }
+        Token { purpose: Purpose::Bootstrap { node_count: 3 }, contacts: Vec::new(), ..join_token() }
     }
 
     /// Users hold tokens with these texts, so the format must not change.
@@ -330,7 +335,7 @@ mod tests {
                 "konsul-join-v1.abcdefg2.gaytemzugu3doobzmfrggzdfmztwq2lk.BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc.zkek@10.0.0.1:8300,[::1]:8300,n3.example.net:8300",
             ),
             (
-                Token { purpose: Purpose::Agent { pin: PIN }, contacts: Vec::new(), ..join_token() },
+                Token { purpose: Purpose::Agent { ca_pin: SAMPLE_CA_PIN }, contacts: Vec::new(), ..join_token() },
                 "konsul-agent-v1.abcdefg2.gaytemzugu3doobzmfrggzdfmztwq2lk.BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc.qrqv",
             ),
             (bootstrap_token(), "konsul-bootstrap-v1.abcdefg2.3.gaytemzugu3doobzmfrggzdfmztwq2lk.ccy6"),
@@ -344,7 +349,11 @@ mod tests {
     #[test]
     fn a_random_token_round_trips() {
         let random: [u8; RANDOM_BYTES] = std::array::from_fn(|n| u8::try_from(n * 9).unwrap());
-        for purpose in [Purpose::Join { pin: PIN }, Purpose::Agent { pin: PIN }, Purpose::Bootstrap { nodes: 5 }] {
+        for purpose in [
+            Purpose::Join { ca_pin: SAMPLE_CA_PIN },
+            Purpose::Agent { ca_pin: SAMPLE_CA_PIN },
+            Purpose::Bootstrap { node_count: 5 },
+        ] {
             let token = Token::from_random(purpose, vec!["h:1".to_owned()], &random);
             assert_eq!(token.secret()[..], random[5..]);
             assert_eq!(Token::parse(&token.render()), Ok(token));
@@ -377,39 +386,42 @@ mod tests {
         let good = join_token().render();
         let body = good.split('@').next().unwrap();
         let sealed = |covered: &str| format!("{covered}.{}", checksum_of(covered));
-        let part = |part, expected| BadToken::Part { part, expected };
+        let part = |part, expected| BadToken::InvalidPart { part, expected };
         let (id, secret, pin) =
             ("abcdefg2", "gaytemzugu3doobzmfrggzdfmztwq2lk", "BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc");
         let secret_expected = "32 characters of a-z and 2-7";
         let table = [
             (String::new(), BadToken::Empty),
             (" \n".to_owned(), BadToken::Empty),
-            ("hello".to_owned(), BadToken::NoToken),
-            ("-----BEGIN CERTIFICATE-----".to_owned(), BadToken::NoToken),
-            (format!("konsul-token-v1.{id}.{secret}.{pin}.aaaa"), BadToken::NoToken),
-            (format!("konsul-join-v2.{id}.{secret}.aaaa"), BadToken::Newer { version: "v2".to_owned() }),
-            (format!("konsul-bootstrap-v11.{id}.aaaa"), BadToken::Newer { version: "v11".to_owned() }),
-            (format!("{JOIN}.{id}.{secret}"), BadToken::Parts { found: 3, expected: 5 }),
-            (format!("{body}.more"), BadToken::Parts { found: 6, expected: 5 }),
-            (body[..body.len() - 1].to_owned(), BadToken::Checksum),
-            (format!("{body}x"), BadToken::Checksum),
-            (body.replacen("gayt", "gayx", 1), BadToken::Checksum),
-            (sealed(&format!("{JOIN}.ABCDEFG2.{secret}.{pin}")), part("id", "8 characters of a-z and 2-7")),
-            (sealed(&format!("{JOIN}.{id}.{}.{pin}", &secret[8..])), part("secret", secret_expected)),
-            (sealed(&format!("{JOIN}.{id}.{}.{pin}", secret.replace('g', "1"))), part("secret", secret_expected)),
-            (sealed(&format!("{JOIN}.{id}.{secret}.{}", &pin[1..])), part("pin", "43 characters of base64url")),
+            ("hello".to_owned(), BadToken::UnknownPrefix),
+            ("-----BEGIN CERTIFICATE-----".to_owned(), BadToken::UnknownPrefix),
+            (format!("konsul-token-v1.{id}.{secret}.{pin}.aaaa"), BadToken::UnknownPrefix),
+            (format!("konsul-join-v2.{id}.{secret}.aaaa"), BadToken::NewerVersion { version: "v2".to_owned() }),
+            (format!("konsul-bootstrap-v11.{id}.aaaa"), BadToken::NewerVersion { version: "v11".to_owned() }),
+            (format!("{JOIN_PREFIX}.{id}.{secret}"), BadToken::WrongPartCount { found: 3, expected: 5 }),
+            (format!("{body}.more"), BadToken::WrongPartCount { found: 6, expected: 5 }),
+            (body[..body.len() - 1].to_owned(), BadToken::WrongChecksum),
+            (format!("{body}x"), BadToken::WrongChecksum),
+            (body.replacen("gayt", "gayx", 1), BadToken::WrongChecksum),
+            (sealed(&format!("{JOIN_PREFIX}.ABCDEFG2.{secret}.{pin}")), part("id", "8 characters of a-z and 2-7")),
+            (sealed(&format!("{JOIN_PREFIX}.{id}.{}.{pin}", &secret[8..])), part("secret", secret_expected)),
             (
-                sealed(&format!("{JOIN}.{id}.{secret}.{}", pin.replace('H', "*"))),
+                sealed(&format!("{JOIN_PREFIX}.{id}.{}.{pin}", secret.replace('g', "1"))),
+                part("secret", secret_expected),
+            ),
+            (sealed(&format!("{JOIN_PREFIX}.{id}.{secret}.{}", &pin[1..])), part("pin", "43 characters of base64url")),
+            (
+                sealed(&format!("{JOIN_PREFIX}.{id}.{secret}.{}", pin.replace('H', "*"))),
                 part("pin", "43 characters of base64url"),
             ),
-            (sealed(&format!("{BOOTSTRAP}.{id}.0.{secret}")), part("number of nodes", "1 to 15")),
-            (sealed(&format!("{BOOTSTRAP}.{id}.16.{secret}")), part("number of nodes", "1 to 15")),
-            (sealed(&format!("{BOOTSTRAP}.{id}.x.{secret}")), part("number of nodes", "1 to 15")),
-            (format!("{body}@"), BadToken::Contact { contact: String::new() }),
-            (format!("{body}@h:1,h"), BadToken::Contact { contact: "h".to_owned() }),
-            (format!("{body}@h:0"), BadToken::Contact { contact: "h:0".to_owned() }),
-            (format!("{body}@::1:8300"), BadToken::Contact { contact: "::1:8300".to_owned() }),
-            (format!("{body}@{}", ["h:1"; 17].join(",")), BadToken::Contacts { found: 17 }),
+            (sealed(&format!("{BOOTSTRAP_PREFIX}.{id}.0.{secret}")), part("number of nodes", "1 to 15")),
+            (sealed(&format!("{BOOTSTRAP_PREFIX}.{id}.16.{secret}")), part("number of nodes", "1 to 15")),
+            (sealed(&format!("{BOOTSTRAP_PREFIX}.{id}.x.{secret}")), part("number of nodes", "1 to 15")),
+            (format!("{body}@"), BadToken::InvalidContact { contact: String::new() }),
+            (format!("{body}@h:1,h"), BadToken::InvalidContact { contact: "h".to_owned() }),
+            (format!("{body}@h:0"), BadToken::InvalidContact { contact: "h:0".to_owned() }),
+            (format!("{body}@::1:8300"), BadToken::InvalidContact { contact: "::1:8300".to_owned() }),
+            (format!("{body}@{}", ["h:1"; 17].join(",")), BadToken::TooManyContacts { found: 17 }),
         ];
         for (text, why) in table {
             assert_eq!(Token::parse(&text), Err(why), "{text}");

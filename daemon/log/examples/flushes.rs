@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const WRITES: u32 = 4_000;
 const VALUE: [u8; 300] = [b'v'; 300];
 /// The writes fill several segments.
-const OPTIONS: Options = Options { segment_bytes: 256 << 10, recycled_max: 8 };
+const OPTIONS: Options = Options { segment_bytes: 256 << 10, recyclable_segments_max: 8 };
 
 /// The flushes that the device of this directory has finished since it was made.
 fn flushes(directory: &Path) -> Result<u64, Box<dyn Error>> {
@@ -30,10 +30,10 @@ fn measure(directory: &Path, is_prepared: bool) -> Result<(), Box<dyn Error>> {
     let (mut count, mut times) = (0, Vec::new());
     for index in 0..u64::from(WRITES) {
         if is_prepared {
-            preparer.finish()?;
+            preparer.run_until_idle()?;
         }
         let mut batch = Batch::new();
-        batch.entry(index, |out| out.extend_from_slice(&VALUE));
+        batch.append_entry(index, |out| out.extend_from_slice(&VALUE));
         let (before, began) = (flushes(directory)?, Instant::now());
         log.write(&mut batch)?;
         times.push(began.elapsed());
@@ -41,15 +41,15 @@ fn measure(directory: &Path, is_prepared: bool) -> Result<(), Box<dyn Error>> {
     }
     times.sort_unstable();
     let at = |part: usize| times.get(times.len() * part / 100).map_or(0, Duration::as_micros);
-    let usage = log.usage();
+    let usage = log.disk_usage();
     println!(
         "{}: {:.3} flushes per write, {} µs median, {} µs p99; {} segments, {} of them late",
         if is_prepared { "prepared segments" } else { "late segments" },
         f64::from(u32::try_from(count)?) / f64::from(WRITES),
         at(50),
         at(99),
-        usage.segments,
-        usage.late_segments,
+        usage.segments_in_use,
+        usage.segments_prepared_late,
     );
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! A batch: the records that are written and flushed together.
 
-use crate::format::{Kind, put_record};
+use crate::format::{RecordKind, put_record};
 use crate::state::Position;
 
 /// Records for one write and one flush. All of it becomes durable, or nothing.
@@ -16,38 +16,38 @@ impl Batch {
     }
 
     /// Appends an entry; `write` appends its bytes. Its index is the one after the last.
-    pub fn entry(&mut self, index: u64, write: impl FnOnce(&mut Vec<u8>)) {
-        put_record(&mut self.records, Kind::Entry, index, write);
+    pub fn append_entry(&mut self, index: u64, write: impl FnOnce(&mut Vec<u8>)) {
+        put_record(&mut self.records, RecordKind::Entry, index, write);
     }
 
     /// Replaces the value with this number, 0 to 7.
-    pub fn value(&mut self, number: u8, bytes: &[u8]) {
+    pub fn set_value(&mut self, number: u8, bytes: &[u8]) {
         assert!(number < 8, "a log holds 8 values, numbered from 0");
-        put_record(&mut self.records, Kind::Value, number.into(), |out| out.extend_from_slice(bytes));
+        put_record(&mut self.records, RecordKind::SetValue, number.into(), |out| out.extend_from_slice(bytes));
     }
 
     /// Says up to where entries are committed. The last of them is in the log, with this batch at the latest.
-    pub fn commit(&mut self, upto: &Position) {
-        put_record(&mut self.records, Kind::Committed, upto.index, |out| out.extend_from_slice(&upto.id));
+    pub fn mark_committed(&mut self, upto: &Position) {
+        put_record(&mut self.records, RecordKind::Committed, upto.index, |out| out.extend_from_slice(&upto.id));
     }
 
     /// Removes the entries from this index on.
     pub fn truncate(&mut self, from: u64) {
-        put_record(&mut self.records, Kind::Truncate, from, |_| {});
+        put_record(&mut self.records, RecordKind::Truncate, from, |_| {});
     }
 
     /// Removes the entries up to this index. The log goes on behind it, even if it ended before.
     pub fn purge(&mut self, upto: &Position) {
-        put_record(&mut self.records, Kind::Purge, upto.index, |out| out.extend_from_slice(&upto.id));
+        put_record(&mut self.records, RecordKind::Purge, upto.index, |out| out.extend_from_slice(&upto.id));
     }
 
     /// Says that the log is closed: nothing in it can be a torn write.
-    pub fn close(&mut self) {
-        put_record(&mut self.records, Kind::Close, 0, |_| {});
+    pub fn mark_log_closed(&mut self) {
+        put_record(&mut self.records, RecordKind::LogClosed, 0, |_| {});
     }
 
     /// Bytes of its records.
-    pub fn length(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         self.records.len()
     }
 

@@ -11,7 +11,7 @@ pub trait Disk: Send + Sync + 'static {
     type File: DiskFile;
 
     /// The names of all files.
-    fn names(&self) -> io::Result<Vec<String>>;
+    fn list_files(&self) -> io::Result<Vec<String>>;
     /// Opens a file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Self::File>;
     /// Makes an empty file; one of that name is emptied.
@@ -55,13 +55,13 @@ pub struct Directory {
 impl Directory {
     /// The directory must exist.
     pub fn open(path: impl Into<PathBuf>) -> io::Result<Directory> {
-        const BTRFS: u64 = 0x9123_683e;
-        const ZFS: u64 = 0x2fc1_2fc1;
-        const BCACHEFS: u64 = 0xca45_1a4e;
+        const BTRFS_MAGIC: u64 = 0x9123_683e;
+        const ZFS_MAGIC: u64 = 0x2fc1_2fc1;
+        const BCACHEFS_MAGIC: u64 = 0xca45_1a4e;
         let path = path.into();
         let handle = File::open(&path)?;
         let kind = u64::try_from(rustix::fs::fstatfs(&handle)?.f_type).unwrap_or_default();
-        let overwrites_in_place = ![BTRFS, ZFS, BCACHEFS].contains(&(kind & 0xffff_ffff));
+        let overwrites_in_place = ![BTRFS_MAGIC, ZFS_MAGIC, BCACHEFS_MAGIC].contains(&(kind & 0xffff_ffff));
         Ok(Directory { path, handle, overwrites_in_place })
     }
 }
@@ -69,7 +69,7 @@ impl Directory {
 impl Disk for Directory {
     type File = File;
 
-    fn names(&self) -> io::Result<Vec<String>> {
+    fn list_files(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(&self.path)? {
             // Names of the log are ASCII; other files in the directory are ignored.

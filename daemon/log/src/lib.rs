@@ -2,7 +2,7 @@
 //!
 //! A [`Log`] is a stream of batches. A [`Batch`] holds what was asked for while the batch before it was flushed: entries,
 //! a vote, a truncation, a purge. Each batch is written and flushed once, into blocks that were written before, so that a
-//! flush does not have to commit the journal of the file system. A [`Preparer`] provides such segments ahead of time.
+//! flush does not have to commit the journal of the file system. A [`SegmentPreparer`] provides such segments ahead of time.
 //! [`Reader`]s read entries from any thread.
 //!
 //! The order on disk is the order of the calls. A crash leaves a prefix of the stream that contains everything that was
@@ -31,10 +31,10 @@ mod simulated;
 
 pub use batch::Batch;
 pub use disk::{Directory, Disk, DiskFile};
-pub use log::{Log, Usage, WriteError};
-pub use preparer::{Preparer, Step};
+pub use log::{DiskUsage, Log, WriteError};
+pub use preparer::{NextStep, SegmentPreparer};
 pub use reader::{ReadError, Reader};
-pub use recovery::{OpenError, OpenedLog, peek};
+pub use recovery::{OpenError, OpenedLog, peek_state};
 pub use state::{Position, State};
 
 /// How a log is laid out.
@@ -43,11 +43,11 @@ pub struct Options {
     /// Size of a segment file. A batch that is larger gets a larger file.
     pub segment_bytes: u64,
     /// How many purged segments are kept for reuse at most.
-    pub recycled_max: usize,
+    pub recyclable_segments_max: usize,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { segment_bytes: 32 << 20, recycled_max: 8 }
+        Options { segment_bytes: 32 << 20, recyclable_segments_max: 8 }
     }
 }

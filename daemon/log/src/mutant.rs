@@ -6,19 +6,19 @@ pub(crate) enum Mutant {
     /// A batch counts as durable without a flush.
     AcksBeforeFlush,
     /// Treats data that an earlier process left in the page cache as durable.
-    TrustsCache,
+    TrustsPageCache,
     /// An invalid batch is the end of the log, whatever follows it.
     StopsAtInvalidBatch,
     /// The checksum of a batch does not cover its position.
     ChecksumWithoutPosition,
     /// A new segment is used before its name is durable.
-    NameNotDurable,
+    SegmentNameNotDurable,
     /// A purged segment is reused although a reader still holds it.
     RecyclesHeldSegment,
     /// Entries are written to blocks that are only allocated.
-    SkipsFilling,
+    SkipsBlockPrefill,
     /// Blocks that are written ahead are not read back.
-    TrustsFilling,
+    SkipsPrefillReadBack,
 }
 
 #[cfg(test)]
@@ -26,13 +26,13 @@ impl Mutant {
     /// Every one. The tests have a way to notice each of them.
     pub(crate) const ALL: [Mutant; 8] = [
         Mutant::AcksBeforeFlush,
-        Mutant::TrustsCache,
+        Mutant::TrustsPageCache,
         Mutant::StopsAtInvalidBatch,
         Mutant::ChecksumWithoutPosition,
-        Mutant::NameNotDurable,
+        Mutant::SegmentNameNotDurable,
         Mutant::RecyclesHeldSegment,
-        Mutant::SkipsFilling,
-        Mutant::TrustsFilling,
+        Mutant::SkipsBlockPrefill,
+        Mutant::SkipsPrefillReadBack,
     ];
 }
 

@@ -1,9 +1,11 @@
 //! Reads entries from disk, from any thread, while the log is written.
 
 use crate::disk::{Disk, DiskFile};
-use crate::format::{BATCH_HEAD, Kind, RECORD_HEAD, batch_head, record_head, record_length};
+use crate::format::{
+    BATCH_HEADER_BYTES, RECORD_HEADER_BYTES, RecordKind, parse_batch_header, parse_record_header, record_length,
+};
 use crate::index::ReadStart;
-use crate::log::{Shared, Usage};
+use crate::log::{DiskUsage, SharedLog};
 use crate::number::{to_u64, to_usize};
 use crate::segment::Segment;
 use std::io;
@@ -11,11 +13,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 /// Read from the disk at a time, unless a record is longer.
-const WINDOW_BYTES: u64 = 128 << 10;
+const READ_WINDOW_BYTES: u64 = 128 << 10;
 
 /// Reads a log. Cheap to clone.
 pub struct Reader<D: Disk> {
-    shared: Arc<Shared<D>>,
+    shared: Arc<SharedLog<D>>,
 }
 
 impl<D: Disk> Clone for Reader<D> {
@@ -47,18 +49,18 @@ pub enum ReadError {
 }
 
 impl<D: Disk> Reader<D> {
-    pub(crate) fn new(shared: Arc<Shared<D>>) -> Reader<D> {
+    pub(crate) fn new(shared: Arc<SharedLog<D>>) -> Reader<D> {
         Reader { shared }
     }
 
     /// The index of the oldest entry.
-    pub fn first(&self) -> Option<u64> {
-        self.shared.index().first()
+    pub fn first_index(&self) -> Option<u64> {
+        self.shared.index().first_index()
     }
 
     /// Returns the disk space of the log.
-    pub fn usage(&self) -> Usage {
-        self.shared.usage()
+    pub fn disk_usage(&self) -> DiskUsage {
+        self.shared.disk_usage()
     }
 
     /// Shows the entries from `from` to before `to` that are durable, in order, until `each` breaks off. It ends early where
@@ -72,8 +74,8 @@ impl<D: Disk> Reader<D> {
         let mut next = from;
         while next < to {
             let Some(found) = self.shared.index().find(next) else { return Ok(()) };
-            let last = found.last.min(to - 1);
-            if walk(&found, next, last, &mut each)?.is_break() {
+            let last = found.last_index.min(to - 1);
+            if visit_run_entries(&found, next, last, &mut each)?.is_break() {
                 return Ok(());
             }
             next = last + 1;
@@ -83,31 +85,32 @@ impl<D: Disk> Reader<D> {
 }
 
 /// Shows the entries of one run.
-fn walk<F: DiskFile>(
+fn visit_run_entries<F: DiskFile>(
     found: &ReadStart<F>,
     from: u64,
     last: u64,
     each: &mut impl FnMut(u64, &[u8]) -> ControlFlow<()>,
 ) -> Result<ControlFlow<()>, ReadError> {
-    let mut window = Window { segment: &found.segment, begin: 0, bytes: Vec::new() };
+    let mut window = ReadWindow { segment: &found.segment, start_offset: 0, bytes: Vec::new() };
     let (mut offset, mut batch_end) = (found.seek_point.offset, found.seek_point.batch_end);
     let mut expected = found.seek_point.index;
     while expected <= last {
         if offset == batch_end {
-            let (length, _) = batch_head(window.get(offset, BATCH_HEAD)?).ok_or_else(|| window.damaged(offset))?;
+            let (length, _) = parse_batch_header(window.get(offset, BATCH_HEADER_BYTES)?)
+                .ok_or_else(|| window.damage_error(offset))?;
             batch_end = offset + to_u64(length);
-            offset += to_u64(BATCH_HEAD);
+            offset += to_u64(BATCH_HEADER_BYTES);
             continue;
         }
         let (kind, index, body) =
-            record_head(window.get(offset, RECORD_HEAD)?).ok_or_else(|| window.damaged(offset))?;
+            parse_record_header(window.get(offset, RECORD_HEADER_BYTES)?).ok_or_else(|| window.damage_error(offset))?;
         let length = record_length(body);
-        if offset + to_u64(length) > batch_end || (kind == Kind::Entry && index != expected) {
-            return Err(window.damaged(offset));
+        if offset + to_u64(length) > batch_end || (kind == RecordKind::Entry && index != expected) {
+            return Err(window.damage_error(offset));
         }
-        if kind == Kind::Entry {
+        if kind == RecordKind::Entry {
             expected += 1;
-            if index >= from && each(index, window.get(offset + to_u64(RECORD_HEAD), body)?).is_break() {
+            if index >= from && each(index, window.get(offset + to_u64(RECORD_HEADER_BYTES), body)?).is_break() {
                 return Ok(ControlFlow::Break(()));
             }
         }
@@ -117,30 +120,30 @@ fn walk<F: DiskFile>(
 }
 
 /// A part of a segment in memory.
-struct Window<'s, F> {
+struct ReadWindow<'s, F> {
     segment: &'s Segment<F>,
-    begin: u64,
+    start_offset: u64,
     bytes: Vec<u8>,
 }
 
-impl<F: DiskFile> Window<'_, F> {
-    fn damaged(&self, offset: u64) -> ReadError {
+impl<F: DiskFile> ReadWindow<'_, F> {
+    fn damage_error(&self, offset: u64) -> ReadError {
         ReadError::Damaged { segment: self.segment.number, offset }
     }
 
     fn get(&mut self, offset: u64, length: usize) -> Result<&[u8], ReadError> {
         let end = offset + to_u64(length);
-        if end > self.segment.length {
-            return Err(self.damaged(offset));
+        if end > self.segment.capacity_bytes {
+            return Err(self.damage_error(offset));
         }
-        if offset < self.begin || end > self.begin + to_u64(self.bytes.len()) {
-            let ahead = WINDOW_BYTES.max(to_u64(length)).min(self.segment.length - offset);
+        if offset < self.start_offset || end > self.start_offset + to_u64(self.bytes.len()) {
+            let ahead = READ_WINDOW_BYTES.max(to_u64(length)).min(self.segment.capacity_bytes - offset);
             self.bytes.resize(to_usize(ahead), 0);
-            self.begin = offset;
+            self.start_offset = offset;
             let read = self.segment.file.read_at(offset, &mut self.bytes);
             read.map_err(|source| ReadError::Disk { segment: self.segment.number, source })?;
         }
-        let at = to_usize(offset - self.begin);
+        let at = to_usize(offset - self.start_offset);
         Ok(&self.bytes[at..at + length])
     }
 }

@@ -14,18 +14,18 @@ const RECYCLABLE_SUFFIX: &str = ".old";
 /// A file that is not complete; what a crash leaves of it is removed.
 const TEMP_SUFFIX: &str = ".tmp";
 /// Filled at a time in a segment that was not ready when the writer needed it.
-const LATE_STEP_BYTES: u64 = 1 << 20;
+const ON_DEMAND_PREFILL_BYTES: u64 = 1 << 20;
 /// Segments that are ready besides the one in use, if the writer is slow and if it is fast.
-const READY_MIN: usize = 1;
-const READY_MAX: usize = 4;
+const READY_SEGMENTS_MIN: usize = 1;
+const READY_SEGMENTS_MAX: usize = 4;
 /// After so many segments that were ready in time, one less is kept ready.
-const ON_TIME_STREAK_MAX: u32 = 32;
+const STREAK_TO_LOWER_TARGET: u32 = 32;
 
 /// The kind of a file of the log, by its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileKind {
     Segment(u64),
-    Old,
+    Recyclable,
     Temporary,
     /// Not of the log.
     Other,
@@ -37,14 +37,14 @@ impl FileKind {
             return FileKind::Temporary;
         }
         if name.ends_with(RECYCLABLE_SUFFIX) {
-            return FileKind::Old;
+            return FileKind::Recyclable;
         }
         let number = name.strip_suffix(SEGMENT_SUFFIX).filter(|digits| digits.len() == 20);
         number.and_then(|digits| digits.parse().ok()).map_or(FileKind::Other, FileKind::Segment)
     }
 
     /// Number of the segment.
-    pub(crate) fn number(self) -> Option<u64> {
+    pub(crate) fn segment_number(self) -> Option<u64> {
         if let FileKind::Segment(number) = self { Some(number) } else { None }
     }
 }
@@ -60,114 +60,118 @@ pub(crate) struct Segment<F> {
     pub(crate) number: u64,
     pub(crate) file: F,
     /// Capacity of the file in bytes.
-    pub(crate) length: u64,
+    pub(crate) capacity_bytes: u64,
     /// Its blocks up to here were written before, so that a batch needs one flush; see `blocks`.
-    filled: AtomicU64,
+    prefilled_bytes: AtomicU64,
 }
 
 impl<F: DiskFile> Segment<F> {
     /// A segment of which no block counts as written, unless this disk never overwrites one in place.
-    pub(crate) fn new<D: Disk<File = F>>(disk: &D, number: u64, file: F, length: u64) -> Segment<F> {
+    pub(crate) fn new<D: Disk<File = F>>(disk: &D, number: u64, file: F, capacity_bytes: u64) -> Segment<F> {
         let filled = if disk.overwrites_in_place() { 0 } else { u64::MAX };
-        Segment { number, file, length, filled: AtomicU64::new(filled) }
+        Segment { number, file, capacity_bytes, prefilled_bytes: AtomicU64::new(filled) }
     }
 
     /// Its blocks up to here were written.
-    pub(crate) fn set_filled(&self, filled: u64) {
-        self.filled.fetch_max(filled, Ordering::Relaxed);
+    pub(crate) fn set_prefilled_bytes(&self, filled: u64) {
+        self.prefilled_bytes.fetch_max(filled, Ordering::Relaxed);
     }
 
     /// Makes sure that the blocks before `end` were written. In a segment that was ready in time this costs nothing.
-    pub(crate) fn fill(&self, end: u64) -> io::Result<()> {
-        let filled = self.filled.load(Ordering::Relaxed);
-        if end <= filled || mutant::is_active(Mutant::SkipsFilling) {
+    pub(crate) fn prefill_until(&self, end: u64) -> io::Result<()> {
+        let filled = self.prefilled_bytes.load(Ordering::Relaxed);
+        if end <= filled || mutant::is_active(Mutant::SkipsBlockPrefill) {
             return Ok(());
         }
-        let end = end.max(filled + LATE_STEP_BYTES).min(self.length);
-        blocks::fill(&self.file, filled..end)?;
-        self.set_filled(end);
+        let end = end.max(filled + ON_DEMAND_PREFILL_BYTES).min(self.capacity_bytes);
+        blocks::prefill_and_verify(&self.file, filled..end)?;
+        self.set_prefilled_bytes(end);
         Ok(())
     }
 }
 
 /// Segments that come next, and what they are made from.
 #[derive(Debug)]
-pub(crate) struct Spares<F> {
+pub(crate) struct SpareSegments<F> {
     /// The number of the next file that gets the name of a segment.
-    pub(crate) next: u64,
+    pub(crate) next_number: u64,
     /// In order; the first is the one after the segment in use.
     pub(crate) ready: VecDeque<Segment<F>>,
     /// Names of purged segments.
-    pub(crate) recyclable: Vec<String>,
+    pub(crate) recyclable_names: Vec<String>,
     /// Purged; readers may still hold them.
-    pub(crate) retired: Vec<Arc<Segment<F>>>,
+    pub(crate) purged: Vec<Arc<Segment<F>>>,
     /// How often the writer had to make a segment itself.
-    pub(crate) late_count: u64,
+    pub(crate) prepared_late_count: u64,
     /// How many purged segments were used again.
-    pub(crate) recycled: u64,
+    pub(crate) recycled_count: u64,
     /// The log was dropped.
-    pub(crate) closed: bool,
+    pub(crate) is_log_closed: bool,
     /// How many segments are kept ready.
-    ready_target: usize,
-    /// How many were ready in time since `ready_target` changed.
+    ready_count_target: usize,
+    /// How many were ready in time since `ready_count_target` changed.
     on_time_streak: u32,
 }
 
-impl<F: DiskFile> Spares<F> {
-    pub(crate) fn new(next: u64, ready: VecDeque<Segment<F>>, recyclable: Vec<String>) -> Spares<F> {
-        let (retired, late_count, recycled, on_time_streak) = Default::default();
-        Spares {
-            next,
+impl<F: DiskFile> SpareSegments<F> {
+    pub(crate) fn new(
+        next_number: u64,
+        ready: VecDeque<Segment<F>>,
+        recyclable_names: Vec<String>,
+    ) -> SpareSegments<F> {
+        let (purged, prepared_late_count, recycled_count, on_time_streak) = Default::default();
+        SpareSegments {
+            next_number,
             ready,
-            recyclable,
-            retired,
-            late_count,
-            recycled,
-            closed: false,
-            ready_target: READY_MIN,
+            recyclable_names,
+            purged,
+            prepared_late_count,
+            recycled_count,
+            is_log_closed: false,
+            ready_count_target: READY_SEGMENTS_MIN,
             on_time_streak,
         }
     }
 
     /// Whether as many segments are ready as the writer may need soon.
     pub(crate) fn has_enough(&self) -> bool {
-        self.ready.len() >= self.ready_target
+        self.ready.len() >= self.ready_count_target
     }
 
     /// Lowers the number of prepared segments to one, because the disk is full. Returns whether that one is ready.
-    pub(crate) fn lower_target(&mut self) -> bool {
-        self.ready_target = READY_MIN;
+    pub(crate) fn minimize_ready_target(&mut self) -> bool {
+        self.ready_count_target = READY_SEGMENTS_MIN;
         self.has_enough()
     }
 
     /// A writer that has used up what was ready gets more of it from now on.
-    fn adapt(&mut self, ran_out: bool) {
+    fn adapt_ready_target(&mut self, ran_out: bool) {
         self.on_time_streak = if ran_out { 0 } else { self.on_time_streak + 1 };
         if ran_out {
-            self.ready_target = (self.ready_target + 1).min(READY_MAX);
-        } else if self.on_time_streak == ON_TIME_STREAK_MAX {
-            self.ready_target = (self.ready_target - 1).max(READY_MIN);
+            self.ready_count_target = (self.ready_count_target + 1).min(READY_SEGMENTS_MAX);
+        } else if self.on_time_streak == STREAK_TO_LOWER_TARGET {
+            self.ready_count_target = (self.ready_count_target - 1).max(READY_SEGMENTS_MIN);
             self.on_time_streak = 0;
         }
     }
 
     pub(crate) fn ready_bytes(&self) -> u64 {
-        self.ready.iter().map(|segment| segment.length).sum()
+        self.ready.iter().map(|segment| segment.capacity_bytes).sum()
     }
 
     /// The segment after the one in use, with space for `length` bytes. Without one that is ready, it is made here and only
     /// allocated: the writer fills it part by part.
     pub(crate) fn take<D: Disk<File = F>>(&mut self, disk: &D, length: u64) -> Result<Segment<F>, SpaceError> {
         let ran_out = self.ready.is_empty();
-        if ran_out && !self.recycle_next(disk).map_err(SpaceError::of)? {
+        if ran_out && !self.recycle_next(disk).map_err(SpaceError::from_io_error)? {
             self.create_on_demand(disk, length)?;
         }
         let first = self.ready.front_mut().expect("one was there or was made");
-        if first.length < length {
-            first.file.allocate(length).map_err(SpaceError::of)?;
-            first.length = length;
+        if first.capacity_bytes < length {
+            first.file.allocate(length).map_err(SpaceError::from_io_error)?;
+            first.capacity_bytes = length;
         }
-        self.adapt(ran_out);
+        self.adapt_ready_target(ran_out);
         Ok(self.ready.pop_front().expect("the same"))
     }
 
@@ -178,44 +182,49 @@ impl<F: DiskFile> Spares<F> {
 
     fn create_on_demand<D: Disk<File = F>>(&mut self, disk: &D, length: u64) -> Result<(), SpaceError> {
         let name = format!("late{TEMP_SUFFIX}");
-        let file = disk.create(&name).map_err(SpaceError::of)?;
+        let file = disk.create(&name).map_err(SpaceError::from_io_error)?;
         if let Err(error) = file.allocate(length) {
             // The log needs the file's space now. If the removal fails, the next start removes the file.
             drop(disk.remove(&name));
-            return Err(SpaceError::of(error));
+            return Err(SpaceError::from_io_error(error));
         }
-        file.sync().map_err(SpaceError::Failed)?;
-        let segment = Segment::new(disk, self.next, file, length);
-        self.name(disk, &name, segment).map_err(SpaceError::of)?;
-        self.late_count += 1;
+        file.sync().map_err(SpaceError::Io)?;
+        let segment = Segment::new(disk, self.next_number, file, length);
+        self.name(disk, &name, segment).map_err(SpaceError::from_io_error)?;
+        self.prepared_late_count += 1;
         Ok(())
     }
 
     /// Gives a complete file the name of the next segment.
     pub(crate) fn name<D: Disk<File = F>>(&mut self, disk: &D, from: &str, segment: Segment<F>) -> io::Result<()> {
-        assert!(segment.number == self.next, "segment {} where {} was expected", segment.number, self.next);
-        disk.rename(from, &segment_name(self.next))?;
+        assert!(
+            segment.number == self.next_number,
+            "segment {} where {} was expected",
+            segment.number,
+            self.next_number
+        );
+        disk.rename(from, &segment_name(self.next_number))?;
         // Else a crash could take the name away from a file that entries were acknowledged in.
-        if !mutant::is_active(Mutant::NameNotDurable) {
+        if !mutant::is_active(Mutant::SegmentNameNotDurable) {
             disk.sync()?;
         }
         self.ready.push_back(segment);
-        self.next += 1;
+        self.next_number += 1;
         Ok(())
     }
 
     /// Makes a purged segment the next one, if there is any. Its content is not touched: nothing in it is valid under the
     /// new number.
     pub(crate) fn recycle_next<D: Disk<File = F>>(&mut self, disk: &D) -> io::Result<bool> {
-        let Some(name) = self.recyclable.last().cloned() else { return Ok(false) };
+        let Some(name) = self.recyclable_names.last().cloned() else { return Ok(false) };
         let file = disk.open(&name)?;
         let length = file.length()?;
-        let segment = Segment::new(disk, self.next, file, length);
+        let segment = Segment::new(disk, self.next_number, file, length);
         // Only such files wait for reuse.
-        segment.set_filled(length);
+        segment.set_prefilled_bytes(length);
         self.name(disk, &name, segment)?;
-        self.recyclable.pop();
-        self.recycled += 1;
+        self.recyclable_names.pop();
+        self.recycled_count += 1;
         Ok(true)
     }
 
@@ -229,10 +238,10 @@ impl<F: DiskFile> Spares<F> {
     ) -> io::Result<()> {
         let name = segment_name(segment.number);
         let unused = Arc::into_inner(segment).is_some() || mutant::is_active(Mutant::RecyclesHeldSegment);
-        if unused && self.recyclable.len() < old_max {
+        if unused && self.recyclable_names.len() < old_max {
             let old = name.replace(SEGMENT_SUFFIX, RECYCLABLE_SUFFIX);
             disk.rename(&name, &old)?;
-            self.recyclable.push(old);
+            self.recyclable_names.push(old);
             return Ok(());
         }
         disk.remove(&name)
@@ -243,20 +252,20 @@ impl<F: DiskFile> Spares<F> {
 #[derive(Debug)]
 pub(crate) enum SpaceError {
     /// The disk is full or read-only. Nothing has changed.
-    Full(io::Error),
+    DiskFull(io::Error),
     /// The disk has errors.
-    Failed(io::Error),
+    Io(io::Error),
 }
 
 impl SpaceError {
     /// Converts the error of a call that reserves space, changes a name or writes. In a flush, missing space is another error.
-    pub(crate) fn of(error: io::Error) -> SpaceError {
+    pub(crate) fn from_io_error(error: io::Error) -> SpaceError {
         match error.kind() {
             // A file system that an error made read-only refuses writes in the same way.
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::ReadOnlyFilesystem => {
-                SpaceError::Full(error)
+                SpaceError::DiskFull(error)
             }
-            _ => SpaceError::Failed(error),
+            _ => SpaceError::Io(error),
         }
     }
 }
@@ -274,7 +283,7 @@ mod tests {
             ("99999999999999999999.wal", FileKind::Other),
             ("7.wal", FileKind::Other),
             ("+0000000000000000007.wal", FileKind::Segment(7)),
-            ("00000000000000000007.old", FileKind::Old),
+            ("00000000000000000007.old", FileKind::Recyclable),
             ("prepared.tmp", FileKind::Temporary),
             ("00000000000000000007.wal.tmp", FileKind::Temporary),
             ("README", FileKind::Other),

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::thread;
 
-const OPTIONS: Options = Options { segment_bytes: 256 << 10, recycled_max: 4 };
+const OPTIONS: Options = Options { segment_bytes: 256 << 10, recyclable_segments_max: 4 };
 const ENTRIES: u64 = 3_000;
 /// Entries that stay in the log.
 const RETAINED_ENTRIES: u64 = 500;
@@ -24,7 +24,7 @@ fn open(path: &Path) -> OpenedLog<Directory> {
 fn entries_are_written_read_purged_and_found_again() {
     let dir = tempfile::tempdir().unwrap();
     let OpenedLog { mut log, reader, mut preparer, .. } = open(dir.path());
-    preparer.finish().unwrap();
+    preparer.run_until_idle().unwrap();
     let preparing = thread::spawn(move || preparer.run(|error| panic!("{error}")));
     let reading = thread::spawn(move || {
         // Every entry that it finds is whole and in order, whatever is purged meanwhile.
@@ -36,30 +36,30 @@ fn entries_are_written_read_purged_and_found_again() {
                 ControlFlow::Continue(())
             });
             read.unwrap();
-            next = next.max(reader.first().unwrap_or(next));
+            next = next.max(reader.first_index().unwrap_or(next));
             thread::yield_now();
         }
     });
     let mut batch = Batch::new();
     for index in 0..ENTRIES {
-        batch.entry(index, |out| out.extend_from_slice(&body(index)));
+        batch.append_entry(index, |out| out.extend_from_slice(&body(index)));
         if index > RETAINED_ENTRIES && index % 100 == 99 {
             batch.purge(&Position { index: index - RETAINED_ENTRIES, id: vec![1] });
         }
         log.write(&mut batch).unwrap();
     }
     reading.join().unwrap();
-    let usage = log.usage();
-    assert!(usage.recycled > 0 && usage.segments <= 3, "{usage:?}");
+    let usage = log.disk_usage();
+    assert!(usage.recycled_segments > 0 && usage.segments_in_use <= 3, "{usage:?}");
     drop(log);
     preparing.join().unwrap();
 
-    let OpenedLog { reader, state, torn, .. } = open(dir.path());
+    let OpenedLog { reader, state, had_torn_tail, .. } = open(dir.path());
     assert_eq!(
-        (state.next, state.purged.map(|upto| upto.index), torn),
+        (state.next_index, state.purged.map(|upto| upto.index), had_torn_tail),
         (ENTRIES, Some(ENTRIES - RETAINED_ENTRIES - 1), false)
     );
-    assert_eq!(reader.first(), Some(ENTRIES - RETAINED_ENTRIES));
+    assert_eq!(reader.first_index(), Some(ENTRIES - RETAINED_ENTRIES));
     let mut count = 0;
     let read = reader.read(ENTRIES - RETAINED_ENTRIES, u64::MAX, |index, found| {
         assert_eq!(found, body(index));

@@ -23,14 +23,14 @@ pub struct WallMs(u64);
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     /// The time from the boot of the machine to the start of this clock.
-    origin: Duration,
+    uptime_at_start: Duration,
 }
 
 /// Determines whether ages that other clocks measured are reliable. Most clocks stop while the machine is suspended.
 #[derive(Debug, Clone, Copy)]
 pub struct SuspendDetector {
     /// How long the machine had been suspended at the last check.
-    suspended: Duration,
+    total_suspended_time: Duration,
     /// The time, without suspensions, at which a check noticed a new suspension.
     detected_at: Option<Duration>,
 }
@@ -38,7 +38,7 @@ pub struct SuspendDetector {
 /// Reading two clocks takes a moment. No machine is suspended for less than this.
 const SUSPEND_THRESHOLD: Duration = Duration::from_millis(10);
 
-fn read(clock: ClockId) -> Duration {
+fn read_system_clock(clock: ClockId) -> Duration {
     let now = clock_gettime(clock);
     // Neither value is ever negative.
     Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), u32::try_from(now.tv_nsec).unwrap_or(0))
@@ -46,20 +46,23 @@ fn read(clock: ClockId) -> Duration {
 
 impl SuspendDetector {
     pub fn start() -> SuspendDetector {
-        let awake = read(ClockId::Monotonic);
-        SuspendDetector { suspended: read(ClockId::Boottime).saturating_sub(awake), detected_at: None }
+        let awake = read_system_clock(ClockId::Monotonic);
+        SuspendDetector {
+            total_suspended_time: read_system_clock(ClockId::Boottime).saturating_sub(awake),
+            detected_at: None,
+        }
     }
 
     /// Returns whether the machine was not suspended during this time before now.
     pub fn was_awake_for(&mut self, age: Duration) -> bool {
-        let awake = read(ClockId::Monotonic);
-        self.was_awake_at(age, awake, read(ClockId::Boottime))
+        let awake = read_system_clock(ClockId::Monotonic);
+        self.was_awake_given_clocks(age, awake, read_system_clock(ClockId::Boottime))
     }
 
-    fn was_awake_at(&mut self, age: Duration, awake: Duration, booted: Duration) -> bool {
+    fn was_awake_given_clocks(&mut self, age: Duration, awake: Duration, booted: Duration) -> bool {
         let suspended = booted.saturating_sub(awake);
-        if suspended > self.suspended + SUSPEND_THRESHOLD {
-            (self.suspended, self.detected_at) = (suspended, Some(awake));
+        if suspended > self.total_suspended_time + SUSPEND_THRESHOLD {
+            (self.total_suspended_time, self.detected_at) = (suspended, Some(awake));
         }
         self.detected_at.is_none_or(|noticed| awake.saturating_sub(age) > noticed)
     }
@@ -68,12 +71,12 @@ impl SuspendDetector {
 impl Clock {
     /// Creates a clock that starts at zero.
     pub fn start() -> Clock {
-        Clock { origin: read(ClockId::Boottime) }
+        Clock { uptime_at_start: read_system_clock(ClockId::Boottime) }
     }
 
     /// Returns the time since the start.
     pub fn now(&self) -> Timestamp {
-        Timestamp::from_start(read(ClockId::Boottime).saturating_sub(self.origin))
+        Timestamp::from_start(read_system_clock(ClockId::Boottime).saturating_sub(self.uptime_at_start))
     }
 
     /// Returns the wall-clock time. A clock before 1970 reads 0. That is as wrong, and no decision depends on it.
@@ -90,7 +93,7 @@ impl Timestamp {
     }
 
     /// Returns the time since the start.
-    pub fn elapsed(self) -> Duration {
+    pub fn since_clock_start(self) -> Duration {
         Duration::from_nanos(self.0)
     }
 
@@ -135,7 +138,7 @@ impl WallMs {
 
 impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} after start", self.elapsed())
+        write!(f, "{:?} after start", self.since_clock_start())
     }
 }
 
@@ -155,19 +158,19 @@ mod tests {
     #[test]
     fn an_age_that_spans_a_suspension_is_not_trusted() {
         let at = Duration::from_secs;
-        let mut clock = SuspendDetector { suspended: at(1), detected_at: None };
-        assert!(clock.was_awake_at(at(5), at(100), at(101)));
+        let mut clock = SuspendDetector { total_suspended_time: at(1), detected_at: None };
+        assert!(clock.was_awake_given_clocks(at(5), at(100), at(101)));
         // An hour passed, but the clock that measured the age was stopped.
-        assert!(!clock.was_awake_at(at(1), at(101), at(3702)));
-        assert!(!clock.was_awake_at(at(3), at(103), at(3704)));
-        assert!(clock.was_awake_at(at(1), at(103), at(3704)));
+        assert!(!clock.was_awake_given_clocks(at(1), at(101), at(3702)));
+        assert!(!clock.was_awake_given_clocks(at(3), at(103), at(3704)));
+        assert!(clock.was_awake_given_clocks(at(1), at(103), at(3704)));
     }
 
     #[test]
     fn copies_of_a_clock_agree_on_the_origin() {
         let clock = Clock::start();
         let copy = clock;
-        assert_eq!(clock.origin, copy.origin);
+        assert_eq!(clock.uptime_at_start, copy.uptime_at_start);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, thiserror::Error)]
 pub enum DurableError {
     #[error("{path} is not the path of a file")]
-    NoName { path: PathBuf },
+    NoFileName { path: PathBuf },
     #[error("create {path}")]
     Create {
         path: PathBuf,
@@ -63,7 +63,7 @@ pub enum DurableError {
 ///
 /// A crash may leave `.<name>.tmp` behind. The next write to the same path overwrites it.
 pub fn write(path: &Path, bytes: &[u8]) -> Result<(), DurableError> {
-    let temp = temp_of(path)?;
+    let temp = temp_path_for(path)?;
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
@@ -97,7 +97,7 @@ pub fn remove(path: &Path) -> Result<bool, DurableError> {
 }
 
 /// Creates a directory with its missing parents. Only its owner can access it from now on, even if it existed before.
-pub fn private_dir(path: &Path) -> io::Result<()> {
+pub fn ensure_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     restrict_mode(path, 0o700)
 }
@@ -147,12 +147,12 @@ fn parent_of(path: &Path) -> Result<&Path, DurableError> {
     match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Ok(Path::new(".")),
         Some(parent) => Ok(parent),
-        None => Err(DurableError::NoName { path: path.into() }),
+        None => Err(DurableError::NoFileName { path: path.into() }),
     }
 }
 
-fn temp_of(path: &Path) -> Result<PathBuf, DurableError> {
-    let name = path.file_name().ok_or_else(|| DurableError::NoName { path: path.into() })?;
+fn temp_path_for(path: &Path) -> Result<PathBuf, DurableError> {
+    let name = path.file_name().ok_or_else(|| DurableError::NoFileName { path: path.into() })?;
     let mut temp = OsString::from(".");
     temp.push(name);
     temp.push(".tmp");
@@ -160,7 +160,7 @@ fn temp_of(path: &Path) -> Result<PathBuf, DurableError> {
 }
 
 /// Creates a file without a name. It is deleted when it is closed, even after a crash.
-pub fn unnamed_file(dir: &Path) -> io::Result<File> {
+pub fn create_unnamed_file(dir: &Path) -> io::Result<File> {
     let path = dir.join(format!("http-{}.tmp", uuid::Uuid::new_v4()));
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
     fs::remove_file(&path)?;
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
-    fn names(dir: &Path) -> Vec<String> {
+    fn list_file_names(dir: &Path) -> Vec<String> {
         let mut names: Vec<String> =
             fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
@@ -186,7 +186,7 @@ mod tests {
         write(&path, b"a first, longer text").unwrap();
         write(&path, b"second").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"second");
-        assert_eq!(names(dir.path()), ["meta"]);
+        assert_eq!(list_file_names(dir.path()), ["meta"]);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     }
 
@@ -197,7 +197,7 @@ mod tests {
         fs::write(dir.path().join(".meta.tmp"), b"half of something that was much longer").unwrap();
         write(&path, b"whole").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"whole");
-        assert_eq!(names(dir.path()), ["meta"]);
+        assert_eq!(list_file_names(dir.path()), ["meta"]);
     }
 
     #[test]
@@ -240,11 +240,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         let (made, open) = (dir.path().join("a/b"), dir.path().join("open"));
-        private_dir(&made).unwrap();
+        ensure_private_dir(&made).unwrap();
         create_dir_all(&dir.path().join("c/d")).unwrap();
         fs::create_dir(&open).unwrap();
         fs::set_permissions(&open, Permissions::from_mode(0o755)).unwrap();
-        private_dir(&open).unwrap();
+        ensure_private_dir(&open).unwrap();
         for path in [dir.path().join("a"), made, dir.path().join("c/d"), open] {
             assert_eq!(mode(&path), 0o700, "{}", path.display());
         }
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn a_path_without_a_name_is_refused() {
-        assert!(matches!(write(Path::new("/"), b"x"), Err(DurableError::NoName { .. })));
-        assert!(matches!(write(Path::new("a/.."), b"x"), Err(DurableError::NoName { .. })));
+        assert!(matches!(write(Path::new("/"), b"x"), Err(DurableError::NoFileName { .. })));
+        assert!(matches!(write(Path::new("a/.."), b"x"), Err(DurableError::NoFileName { .. })));
     }
 }

@@ -4,20 +4,20 @@ use std::fs;
 use std::path::Path;
 
 /// Returns the memory of the machine, or the limit of a control group if that is lower. An operator can change both at any time.
-pub fn bytes() -> Option<u64> {
+pub fn effective_bytes() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| machine_bytes(&text));
-    cgroup_bytes(Path::new("/sys/fs/cgroup"), &groups).into_iter().chain(machine).min()
+    let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| parse_total_memory_bytes(&text));
+    cgroup_limit_bytes(Path::new("/sys/fs/cgroup"), &groups).into_iter().chain(machine).min()
 }
 
-fn machine_bytes(meminfo: &str) -> Option<u64> {
+fn parse_total_memory_bytes(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? * 1024)
 }
 
 /// Returns the lowest memory limit of the control groups in `groups`, the content of /proc/self/cgroup, and of their parents.
 /// `MemoryHigh=` counts as a limit, because the kernel slows the process down beyond it.
-fn cgroup_bytes(root: &Path, groups: &str) -> Option<u64> {
+fn cgroup_limit_bytes(root: &Path, groups: &str) -> Option<u64> {
     let limits = groups.lines().flat_map(|line| {
         let mut fields = line.splitn(3, ':').skip(1);
         let (controllers, path) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
@@ -60,8 +60,8 @@ mod tests {
             ("", None),
         ];
         for (groups, expected) in table {
-            assert_eq!(cgroup_bytes(root.path(), groups), expected, "{groups:?}");
+            assert_eq!(cgroup_limit_bytes(root.path(), groups), expected, "{groups:?}");
         }
-        assert_eq!(machine_bytes("MemFree: 1 kB\nMemTotal:       24685340 kB\n"), Some(24_685_340 << 10));
+        assert_eq!(parse_total_memory_bytes("MemFree: 1 kB\nMemTotal:       24685340 kB\n"), Some(24_685_340 << 10));
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 openraft::declare_raft_types!(
     /// Konsul's selection of openraft's types.
     pub TypeConfig:
-        D = Proposal, R = Outcome, Node = NodeInfo, AsyncRuntime = LongTimeouts<openraft_rt_tokio::TokioRuntime>
+        D = EncodedCommand, R = Outcome, Node = NodeInfo, AsyncRuntime = LongTimeoutRuntime<openraft_rt_tokio::TokioRuntime>
 );
 
 /// A member whose flush takes up to this time is slow, but counts as working.
@@ -29,9 +29,9 @@ pub const VOTE_TIMEOUT: Duration = FLUSH_TIME_MAX.saturating_mul(2);
 /// A late vote is safe. The voter granted it when it had no lease to respect, and has rejected earlier leaders ever since. openraft counts
 /// it only for the candidacy that asked for it.
 #[derive(Debug)]
-pub struct LongTimeouts<R>(R);
+pub struct LongTimeoutRuntime<R>(R);
 
-impl<R: AsyncRuntime> AsyncRuntime for LongTimeouts<R> {
+impl<R: AsyncRuntime> AsyncRuntime for LongTimeoutRuntime<R> {
     type JoinError = R::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = R::JoinHandle<T>;
     type Sleep = R::Sleep;
@@ -77,7 +77,7 @@ impl<R: AsyncRuntime> AsyncRuntime for LongTimeouts<R> {
     }
 
     fn new(threads: usize) -> Self {
-        LongTimeouts(R::new(threads))
+        LongTimeoutRuntime(R::new(threads))
     }
 
     fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
@@ -87,15 +87,15 @@ impl<R: AsyncRuntime> AsyncRuntime for LongTimeouts<R> {
 
 /// An encoded command. It is cheap to clone: the log, the streams to the followers and the state machine share its bytes.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Proposal(pub Bytes);
+pub struct EncodedCommand(pub Bytes);
 
-impl fmt::Debug for Proposal {
+impl fmt::Debug for EncodedCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-impl fmt::Display for Proposal {
+impl fmt::Display for EncodedCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
@@ -107,19 +107,19 @@ pub struct NodeInfo {
     /// The configured name.
     pub name: String,
     /// The address of its peer listener, as `host:port`.
-    pub rpc: String,
+    pub peer_address: String,
     /// The URL of its HTTP API, for redirects.
-    pub http: String,
+    pub http_url: String,
 }
 
 impl NodeInfo {
     /// Returns the address for other nodes as `host:port`. A cluster of one has no such address. It then returns the address for
     /// clients, because they interpret an empty address as a missing leader.
-    pub fn address(&self) -> &str {
-        if !self.rpc.is_empty() {
-            return &self.rpc;
+    pub fn peer_or_client_address(&self) -> &str {
+        if !self.peer_address.is_empty() {
+            return &self.peer_address;
         }
-        let host = self.http.split_once("://").map_or(self.http.as_str(), |(_, host)| host);
+        let host = self.http_url.split_once("://").map_or(self.http_url.as_str(), |(_, host)| host);
         host.split('/').next().unwrap_or_default()
     }
 }
@@ -150,10 +150,13 @@ mod tests {
 
     #[test]
     fn a_node_without_a_peer_port_has_an_address_all_the_same() {
-        let info =
-            |rpc: &str, http: &str| NodeInfo { rpc: rpc.to_owned(), http: http.to_owned(), ..NodeInfo::default() };
-        assert_eq!(info("10.0.0.1:8300", "http://10.0.0.1:8500").address(), "10.0.0.1:8300");
-        assert_eq!(info("", "http://127.0.0.1:8500/").address(), "127.0.0.1:8500");
-        assert_eq!(info("", "").address(), "");
+        let info = |rpc: &str, http: &str| NodeInfo {
+            peer_address: rpc.to_owned(),
+            http_url: http.to_owned(),
+            ..NodeInfo::default()
+        };
+        assert_eq!(info("10.0.0.1:8300", "http://10.0.0.1:8500").peer_or_client_address(), "10.0.0.1:8300");
+        assert_eq!(info("", "http://127.0.0.1:8500/").peer_or_client_address(), "127.0.0.1:8500");
+        assert_eq!(info("", "").peer_or_client_address(), "");
     }
 }

@@ -12,8 +12,8 @@ pub mod trace;
 pub use konsul_api::error::chain;
 pub use relay::dropped_lines;
 
-use journal::Journal;
-use relay::Relay;
+use journal::JournalLayer;
+use relay::JournalRelay;
 use std::backtrace::Backtrace;
 use std::fmt;
 use std::io::{self, IsTerminal, Write as _};
@@ -29,7 +29,7 @@ use tracing_subscriber::{Layer, Registry, fmt as lines, reload};
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
 /// The current filter. There is one log for the process, because there is one subscriber.
-static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
+static FILTER_RELOAD_HANDLE: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -69,19 +69,22 @@ pub struct BadFilter {
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     #[error("start logging a second time")]
-    Started { source: tracing::subscriber::SetGlobalDefaultError },
-    #[error("connect to the journal at {}; on hosts without a journal, set log.format to \"json\"", journal::SOCKET)]
-    Journal { source: io::Error },
+    AlreadyStarted { source: tracing::subscriber::SetGlobalDefaultError },
+    #[error(
+        "connect to the journal at {}; on hosts without a journal, set log.format to \"json\"",
+        journal::SOCKET_PATH
+    )]
+    ConnectToJournal { source: io::Error },
 }
 
 /// The filter could not be replaced.
 #[derive(Debug, thiserror::Error)]
 #[error("change the log filter; `log.level` takes effect at the next start")]
-pub struct FilterError {
+pub struct FilterReloadError {
     source: reload::Error,
 }
 /// The relay of this process, if it logs to the journal.
-static RELAY: OnceLock<Relay> = OnceLock::new();
+static JOURNAL_RELAY: OnceLock<JournalRelay> = OnceLock::new();
 /// Time limit for sending pending lines when the process ends.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -110,7 +113,8 @@ impl LogFilter {
         // Operators know the parts of this crate as parts of konsuld. A directive with the name of this crate comes later, and wins.
         let parts = self.text.split(',').map(str::trim).filter(|directive| directive.starts_with("konsuld"));
         let parts = parts.map(|directive| directive.replacen("konsuld", env!("CARGO_CRATE_NAME"), 1) + ",");
-        let moved = self.text.split(',').map(str::trim).flat_map(new_names).map(|directive| directive + ",");
+        let moved =
+            self.text.split(',').map(str::trim).flat_map(moved_module_directives).map(|directive| directive + ",");
         let text = parts.chain(moved).collect::<String>() + &self.text;
         let targets: Targets = text.parse().expect("was parsed when the filter was made");
         let everything_at_info = self.text.split(',').any(|directive| directive.trim() == "info");
@@ -122,8 +126,8 @@ impl LogFilter {
 }
 
 /// Returns a directive for each module to which a part has moved since 0.3.0, so that existing filters select the same lines.
-fn new_names(directive: &str) -> impl Iterator<Item = String> {
-    const MOVES: [(&str, &str); 6] = [
+fn moved_module_directives(directive: &str) -> impl Iterator<Item = String> {
+    const MOVED_MODULES: [(&str, &str); 6] = [
         ("konsuld::agent", "konsuld::checks"),
         ("konsuld::cluster::identity::authority", "konsuld::cluster::identity::cluster_ca"),
         ("konsuld::http::", "konsuld::http::proxy::"),
@@ -131,7 +135,7 @@ fn new_names(directive: &str) -> impl Iterator<Item = String> {
         ("konsuld::node::authority", "konsuld::node::ca_setup"),
         ("konsuld::node::opening", "konsuld::node::client_gate"),
     ];
-    MOVES.iter().filter_map(move |(old, new)| Some(format!("{new}{}", directive.strip_prefix(old)?)))
+    MOVED_MODULES.iter().filter_map(move |(old, new)| Some(format!("{new}{}", directive.strip_prefix(old)?)))
 }
 
 impl fmt::Display for LogFilter {
@@ -143,15 +147,18 @@ impl fmt::Display for LogFilter {
 /// Starts logging. Must be called only once in a process.
 pub fn init(config: &LogConfig) -> Result<(), TelemetryError> {
     let (filter, handle) = reload::Layer::new(config.filter.targets());
-    let subscriber = Registry::default().with(target(config)?.with_filter(filter));
-    tracing::subscriber::set_global_default(subscriber).map_err(|source| TelemetryError::Started { source })?;
-    assert!(FILTER.set(handle).is_ok(), "the first subscriber of the process is the only one");
+    let subscriber = Registry::default().with(output_layer(config)?.with_filter(filter));
+    tracing::subscriber::set_global_default(subscriber).map_err(|source| TelemetryError::AlreadyStarted { source })?;
+    assert!(FILTER_RELOAD_HANDLE.set(handle).is_ok(), "the first subscriber of the process is the only one");
     Ok(())
 }
 
 /// Replaces the log filter. Does nothing if the process does not log.
-pub fn filter(filter: &LogFilter) -> Result<(), FilterError> {
-    FILTER.get().map_or(Ok(()), |log| log.reload(filter.targets())).map_err(|source| FilterError { source })
+pub fn set_filter(filter: &LogFilter) -> Result<(), FilterReloadError> {
+    FILTER_RELOAD_HANDLE
+        .get()
+        .map_or(Ok(()), |log| log.reload(filter.targets()))
+        .map_err(|source| FilterReloadError { source })
 }
 
 /// Prints a message to stderr before logging starts. A closed stderr is not an error.
@@ -161,30 +168,30 @@ pub fn print_early(text: &str) {
 
 /// Waits until the journal has received the logged lines, but not longer than `FLUSH_TIMEOUT`. Called before the process ends.
 pub fn flush() {
-    if let Some(relay) = RELAY.get() {
+    if let Some(relay) = JOURNAL_RELAY.get() {
         relay.flush(FLUSH_TIMEOUT);
     }
 }
 
-fn target(config: &LogConfig) -> Result<Box<dyn Layer<Registry> + Send + Sync>, TelemetryError> {
+fn output_layer(config: &LogConfig) -> Result<Box<dyn Layer<Registry> + Send + Sync>, TelemetryError> {
     let terminal = io::stderr().is_terminal();
-    let found = config.format == LogFormat::Auto && !terminal && journal::is_stderr(io::stderr());
+    let found = config.format == LogFormat::Auto && !terminal && journal::is_stderr_the_journal(io::stderr());
     if config.format != LogFormat::Journal && !found {
-        return Ok(layer(config.format, terminal, io::stderr));
+        return Ok(stream_layer(config.format, terminal, io::stderr));
     }
-    match Journal::open(&config.node) {
+    match JournalLayer::open(&config.node) {
         Ok((journal, relay)) => {
-            RELAY.get_or_init(|| relay);
+            JOURNAL_RELAY.get_or_init(|| relay);
             Ok(journal.boxed())
         }
         // The journal was only detected and not configured, so stderr is used instead.
-        Err(_) if found => Ok(layer(config.format, terminal, io::stderr)),
-        Err(source) => Err(TelemetryError::Journal { source }),
+        Err(_) if found => Ok(stream_layer(config.format, terminal, io::stderr)),
+        Err(source) => Err(TelemetryError::ConnectToJournal { source }),
     }
 }
 
 /// Returns a layer that writes to a stream.
-fn layer<W>(format: LogFormat, terminal: bool, writer: W) -> Box<dyn Layer<Registry> + Send + Sync>
+fn stream_layer<W>(format: LogFormat, terminal: bool, writer: W) -> Box<dyn Layer<Registry> + Send + Sync>
 where
     W: for<'a> lines::MakeWriter<'a> + Send + Sync + 'static,
 {
@@ -231,9 +238,9 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     #[derive(Clone, Default)]
-    struct Sink(Arc<Mutex<Vec<u8>>>);
+    struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Sink {
+    impl Write for CapturedOutput {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -244,12 +251,12 @@ mod tests {
         }
     }
 
-    fn logged(format: LogFormat, terminal: bool, filter: &str) -> String {
-        let sink = Sink::default();
+    fn capture_log(format: LogFormat, terminal: bool, filter: &str) -> String {
+        let sink = CapturedOutput::default();
         let writer = sink.clone();
         let filter: LogFilter = filter.parse().unwrap();
-        let subscriber =
-            Registry::default().with(layer(format, terminal, move || writer.clone()).with_filter(filter.targets()));
+        let subscriber = Registry::default()
+            .with(stream_layer(format, terminal, move || writer.clone()).with_filter(filter.targets()));
         tracing::subscriber::with_default(subscriber, || {
             tracing::info!(term = 7, "leader elected");
             tracing::debug!("too much to tell");
@@ -260,7 +267,7 @@ mod tests {
 
     #[test]
     fn json_lines_carry_fields_at_the_top() {
-        let text = logged(LogFormat::Auto, false, "info");
+        let text = capture_log(LogFormat::Auto, false, "info");
         assert_eq!(text.lines().count(), 1, "{text}");
         let line: serde_json::Value = serde_json::from_str(text.trim()).unwrap();
         assert_eq!(line["message"], "leader elected");
@@ -271,19 +278,19 @@ mod tests {
 
     #[test]
     fn a_terminal_gets_text_with_colour_and_a_file_without() {
-        assert!(logged(LogFormat::Auto, true, "info").contains("\u{1b}["));
-        let text = logged(LogFormat::Text, false, "info");
+        assert!(capture_log(LogFormat::Auto, true, "info").contains("\u{1b}["));
+        let text = capture_log(LogFormat::Text, false, "info");
         assert!(!text.contains('\u{1b}') && text.contains("leader elected term=7"), "{text}");
     }
 
     #[test]
     fn a_module_may_have_its_own_level() {
-        assert_eq!(logged(LogFormat::Json, false, "info,konsuld::telemetry=debug").lines().count(), 2);
-        assert_eq!(logged(LogFormat::Json, false, "info,konsuld::telemetry=warn").lines().count(), 0);
-        assert_eq!(logged(LogFormat::Json, false, "off,konsuld=info").lines().count(), 1);
+        assert_eq!(capture_log(LogFormat::Json, false, "info,konsuld::telemetry=debug").lines().count(), 2);
+        assert_eq!(capture_log(LogFormat::Json, false, "info,konsuld::telemetry=warn").lines().count(), 0);
+        assert_eq!(capture_log(LogFormat::Json, false, "off,konsuld=info").lines().count(), 1);
         let own = "info,konsul_replication::telemetry=debug,konsuld::telemetry=warn";
-        assert_eq!(logged(LogFormat::Json, false, own).lines().count(), 2);
-        assert_eq!(logged(LogFormat::Json, false, "off").lines().count(), 0);
+        assert_eq!(capture_log(LogFormat::Json, false, own).lines().count(), 2);
+        assert_eq!(capture_log(LogFormat::Json, false, "off").lines().count(), 0);
     }
 
     #[test]

@@ -7,15 +7,15 @@ use std::path::Path;
 
 /// Reads a text file. Bytes that are not UTF-8 cause an error that names the line.
 pub fn read(path: &Path) -> io::Result<String> {
-    text::decode(&std::fs::read(path)?).map_err(invalid)
+    text::decode(&std::fs::read(path)?).map_err(not_text_error)
 }
 
 /// Reads a file with certificates or a key.
 pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
-    text::pem(&std::fs::read(path)?).map_err(invalid)
+    text::decode_pem_file(&std::fs::read(path)?).map_err(not_text_error)
 }
 
-fn invalid(error: text::NotText) -> io::Error {
+fn not_text_error(error: text::TextDecodeError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 

@@ -19,7 +19,7 @@ fn config(dir: &Path) -> StorageConfig {
         prezero_bytes: 1 << 20,
         tail_bytes_max: 1 << 20,
         payload_bytes_max: 1 << 20,
-        held_fds: Vec::new(),
+        held_state_dir_fds: Vec::new(),
     }
 }
 

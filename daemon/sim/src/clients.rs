@@ -5,7 +5,7 @@ use crate::event::Event;
 use crate::mutant::Mutant;
 use crate::network::Node;
 use crate::types::sleep;
-use konsul_replication::raft_types::Proposal;
+use konsul_replication::raft_types::EncodedCommand;
 use konsul_state::{Command, KvWrite};
 use openraft::{LinearizerOption, ReadPolicy};
 use openraft_rt::AsyncRuntime;
@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Pause between two requests of one client.
-const PAUSE_US: std::ops::Range<u64> = 500..20_000;
+const REQUEST_PAUSE_US: std::ops::Range<u64> = 500..20_000;
 /// The outcome of a write is unknown after this time.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -27,12 +27,12 @@ pub(crate) struct Clients {
     pub(crate) cluster: Cluster,
     /// The number of the key that each client writes at the moment. After a write with an unknown outcome, the client continues
     /// with a new key.
-    current: Arc<Mutex<Vec<u64>>>,
-    reads: Arc<AtomicU64>,
-    pub(crate) stop: Arc<AtomicBool>,
-    pub(crate) left: Arc<AtomicU64>,
+    current_key_numbers: Arc<Mutex<Vec<u64>>>,
+    next_read_id: Arc<AtomicU64>,
+    pub(crate) should_stop: Arc<AtomicBool>,
+    pub(crate) running_count: Arc<AtomicU64>,
     /// Whether a leader may answer reads by its lease. As in konsuld, it may not if leadership is transferred.
-    pub(crate) by_lease: bool,
+    pub(crate) allows_lease_reads: bool,
 }
 
 fn key(client: usize, number: u64) -> String {
@@ -40,53 +40,57 @@ fn key(client: usize, number: u64) -> String {
 }
 
 impl Clients {
-    pub(crate) fn new(cluster: Cluster, count: usize, by_lease: bool) -> Clients {
+    pub(crate) fn new(cluster: Cluster, count: usize, allows_lease_reads: bool) -> Clients {
         Clients {
             cluster,
-            current: Arc::new(Mutex::new(vec![0; count])),
-            reads: Arc::default(),
-            stop: Arc::default(),
-            left: Arc::new(AtomicU64::new(0)),
-            by_lease,
+            current_key_numbers: Arc::new(Mutex::new(vec![0; count])),
+            next_read_id: Arc::default(),
+            should_stop: Arc::default(),
+            running_count: Arc::new(AtomicU64::new(0)),
+            allows_lease_reads,
         }
     }
 
-    fn current(&self) -> Vec<u64> {
-        self.current.lock().expect("nothing panics while it holds the lock").clone()
+    fn current_key_numbers(&self) -> Vec<u64> {
+        self.current_key_numbers.lock().expect("nothing panics while it holds the lock").clone()
     }
 
     /// Returns all keys that were ever written.
     pub(crate) fn keys(&self) -> Vec<String> {
-        self.current().iter().enumerate().flat_map(|(client, last)| (0..=*last).map(move |n| key(client, n))).collect()
+        self.current_key_numbers()
+            .iter()
+            .enumerate()
+            .flat_map(|(client, last)| (0..=*last).map(move |n| key(client, n)))
+            .collect()
     }
 
     /// Runs one client until it is stopped.
     pub(crate) async fn run(self, client: usize, seed: u64) {
-        self.left.fetch_add(1, Ordering::SeqCst);
+        self.running_count.fetch_add(1, Ordering::SeqCst);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut number = 0;
-        while !self.stop.load(Ordering::SeqCst) && !self.cluster.oracle.is_violated() {
-            sleep(Duration::from_micros(rng.random_range(PAUSE_US))).await;
+        while !self.should_stop.load(Ordering::SeqCst) && !self.cluster.oracle.is_violated() {
+            sleep(Duration::from_micros(rng.random_range(REQUEST_PAUSE_US))).await;
             let nodes = self.cluster.running();
             if nodes.is_empty() {
                 continue;
             }
             let node = &nodes[rng.random_range(0..nodes.len())];
             if rng.random_bool(0.5) {
-                let current = self.current();
+                let current = self.current_key_numbers();
                 let whose = rng.random_range(0..current.len());
-                let by_lease = self.by_lease && rng.random_bool(0.5);
+                let by_lease = self.allows_lease_reads && rng.random_bool(0.5);
                 self.read(node, key(whose, current[whose]), by_lease).await;
             } else if node.leads() {
                 number += 1;
-                let mine = key(client, self.current()[client]);
+                let mine = key(client, self.current_key_numbers()[client]);
                 if !self.write(node, mine, number).await {
-                    self.current.lock().expect("nothing panics while it holds the lock")[client] += 1;
+                    self.current_key_numbers.lock().expect("nothing panics while it holds the lock")[client] += 1;
                     number = 0;
                 }
             }
         }
-        self.left.fetch_sub(1, Ordering::SeqCst);
+        self.running_count.fetch_sub(1, Ordering::SeqCst);
     }
 
     /// Writes a number. Returns whether the write was acknowledged; if not, its outcome is unknown.
@@ -96,7 +100,7 @@ impl Clients {
         let value = number.to_string();
         let mut command = Vec::new();
         Command::Kv(KvWrite::Set { key: key.as_bytes(), value: value.as_bytes(), flags: 0 }).encode(&mut command);
-        let write = node.raft.client_write(Proposal(node.machine.entry(&command)));
+        let write = node.raft.client_write(EncodedCommand(node.state_machine.timestamped_entry(&command)));
         match SimRuntime::timeout(WRITE_TIMEOUT, write).await {
             Ok(Ok(_)) => {
                 oracle.record(Event::WriteAcknowledged { key, number });
@@ -108,20 +112,20 @@ impl Clients {
 
     /// Performs a linearizable read on any node.
     async fn read(&self, node: &RunningNode, key: String, by_lease: bool) {
-        let read = self.reads.fetch_add(1, Ordering::SeqCst);
+        let read = self.next_read_id.fetch_add(1, Ordering::SeqCst);
         let oracle = &self.cluster.oracle;
         oracle.record(Event::ReadBegan { read, node: node.id, key: key.clone() });
-        if !self.is_current(node, by_lease).await {
+        if !self.catch_up_for_read(node, by_lease).await {
             return;
         }
-        if let Ok(number) = node.machine.number(&key) {
+        if let Ok(number) = node.state_machine.read_key_as_number(&key) {
             oracle.record(Event::ReadEnded { read, node: node.id, key, number });
         }
     }
 
     /// Waits until this node has applied everything that was committed at the time of the call. Returns whether it succeeded.
-    pub(crate) async fn is_current(&self, node: &RunningNode, by_lease: bool) -> bool {
-        if node.disks.is_own_rolled_back() {
+    pub(crate) async fn catch_up_for_read(&self, node: &RunningNode, by_lease: bool) -> bool {
+        if node.peer_disk_states.is_own_rolled_back() {
             return false;
         }
         let policy = if by_lease { ReadPolicy::LeaseRead } else { ReadPolicy::ReadIndex };

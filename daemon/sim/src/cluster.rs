@@ -28,8 +28,8 @@ pub(crate) struct RunningNode {
     pub(crate) id: u64,
     pub(crate) incarnation: u64,
     pub(crate) raft: Raft,
-    pub(crate) machine: Machine,
-    pub(crate) disks: DiskStates,
+    pub(crate) state_machine: Machine,
+    pub(crate) peer_disk_states: DiskStates,
 }
 
 impl RunningNode {
@@ -58,7 +58,7 @@ pub(crate) struct Cluster {
 }
 
 /// Returns konsuld's configuration with its default timing. Snapshots and purging are disabled, because the faults trigger them.
-fn config() -> Result<Arc<Config>, String> {
+fn raft_config() -> Result<Arc<Config>, String> {
     let Timing { heartbeat, election_min, election_max } = Timing::LAN;
     let config = RaftConfig {
         heartbeat,
@@ -68,7 +68,7 @@ fn config() -> Result<Arc<Config>, String> {
         propose_timeout: Duration::ZERO,
         inflight_bytes_max: 0,
         command_bytes_max: 0,
-        payload_entries_max: 64,
+        entries_per_append_max: 64,
         snapshot_entries: 0,
         keep_entries: 10,
         keep_bytes: 1 << 20,
@@ -88,11 +88,11 @@ impl Cluster {
             oracle,
             mutant,
             newest_id: Arc::new(AtomicU64::new(nodes)),
-            config: config()?,
+            config: raft_config()?,
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, RunningNode>> {
+    fn lock_nodes(&self) -> MutexGuard<'_, BTreeMap<u64, RunningNode>> {
         self.nodes.lock().expect("nothing panics while it holds the lock")
     }
 
@@ -109,7 +109,7 @@ impl Cluster {
     }
 
     /// Removes a node permanently, and adds one with a new id and an empty disk. Returns the new id.
-    pub(crate) async fn replace(&self, id: u64) -> Result<u64, String> {
+    pub(crate) async fn replace_node(&self, id: u64) -> Result<u64, String> {
         self.kill(id).await;
         let fresh = self.newest_id.fetch_add(1, Ordering::SeqCst) + 1;
         {
@@ -123,11 +123,11 @@ impl Cluster {
     }
 
     pub(crate) fn running(&self) -> Vec<RunningNode> {
-        self.lock().values().cloned().collect()
+        self.lock_nodes().values().cloned().collect()
     }
 
     pub(crate) fn node(&self, id: u64) -> Option<RunningNode> {
-        self.lock().get(&id).cloned()
+        self.lock_nodes().get(&id).cloned()
     }
 
     /// Starts all nodes for the first time, and forms the cluster.
@@ -150,18 +150,18 @@ impl Cluster {
         let (log, incarnation) = disk.power_cycle();
         let disks = DiskStates::default();
         let own = disk.clone();
-        disks.set_own(move || Some(own.state()));
-        let machine = Machine::start(id, disk.clone(), self.oracle.clone(), self.mutant)
+        disks.set_own_state_reader(move || Some(own.state()));
+        let state_machine = Machine::start(id, disk.clone(), self.oracle.clone(), self.mutant)
             .map_err(|error| format!("node {id}: {error}"))?;
         let election_grace = log.election_grace.clone();
         let sender = Sender {
             network: self.network.clone(),
             id,
             incarnation,
-            disks: disks.clone(),
+            known_disk_states: disks.clone(),
             election_grace: election_grace.clone(),
         };
-        let raft = Raft::build(id, Arc::clone(&self.config), sender, log, machine.clone()).await;
+        let raft = Raft::build(id, Arc::clone(&self.config), sender, log, state_machine.clone()).await;
         let raft = raft.map_err(|error| format!("node {id}: {error}"))?;
         raft.run();
         spawn(gate_heartbeats(raft.clone(), self.mutant));
@@ -169,13 +169,16 @@ impl Cluster {
             raft: raft.clone(),
             incarnation,
             may_vote_after: now() + LEASE_DURATION,
-            disks: disks.clone(),
+            known_disk_states: disks.clone(),
             disk,
             election_grace,
         };
         self.network.attach(id, node);
         self.oracle.record(Event::Fault(format!("node {id} starts")));
-        self.lock().insert(id, RunningNode { id, incarnation, raft: raft.clone(), machine, disks: disks.clone() });
+        self.lock_nodes().insert(
+            id,
+            RunningNode { id, incarnation, raft: raft.clone(), state_machine, peer_disk_states: disks.clone() },
+        );
         if incarnation == 1 || self.mutant != Mutant::NeverElects {
             let (this, campaigner) = (self.clone(), raft.clone());
             spawn(async move {
@@ -191,12 +194,12 @@ impl Cluster {
                 campaigner.runtime_config().elect(false);
             });
         }
-        if let Some(RunningNode { incarnation, raft, machine, .. }) = self.node(id) {
-            spawn(sessions::run_expiry(self.network.clone(), (id, incarnation), raft, machine));
+        if let Some(RunningNode { incarnation, raft, state_machine, .. }) = self.node(id) {
+            spawn(sessions::run_expiry(self.network.clone(), (id, incarnation), raft, state_machine));
         }
         let cluster = self.clone();
         spawn(async move {
-            watch(id, &raft, &cluster.oracle).await;
+            report_leadership(id, &raft, &cluster.oracle).await;
             if cluster.network.is_running(id, incarnation) {
                 cluster.oracle.record(Event::Stuck("no raft core ends by itself"));
             }
@@ -206,7 +209,7 @@ impl Cluster {
 
     /// Cuts the power of a node.
     pub(crate) async fn kill(&self, id: u64) {
-        let Some(node) = self.lock().remove(&id) else { return };
+        let Some(node) = self.lock_nodes().remove(&id) else { return };
         self.network.detach(id);
         // From now on, this incarnation of the node writes nothing.
         drop(self.disk(id).power_cycle());
@@ -217,7 +220,7 @@ impl Cluster {
 }
 
 /// Reports every term in which this incarnation of the node leads, until its Raft core ends.
-async fn watch(node: u64, raft: &Raft, oracle: &Oracle) {
+async fn report_leadership(node: u64, raft: &Raft, oracle: &Oracle) {
     let mut metrics = raft.server_metrics();
     let mut reported = None;
     loop {

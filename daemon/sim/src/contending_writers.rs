@@ -12,19 +12,23 @@ use rand::{RngExt as _, SeedableRng as _};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-const KEYS: [&[u8]; 2] = [b"rivals/a", b"rivals/b"];
+const CONTENDED_KEYS: [&[u8]; 2] = [b"rivals/a", b"rivals/b"];
 const GROUP_COMMANDS: usize = 4;
 
 /// Writes until the clients are stopped. Each write has a unique number.
 pub(crate) async fn run(clients: Clients, seed: u64) {
-    clients.left.fetch_add(1, Ordering::SeqCst);
+    clients.running_count.fetch_add(1, Ordering::SeqCst);
     let mut rng = StdRng::seed_from_u64(seed);
     let mut number = 0;
     while !has_stopped(&clients) {
         sleep(Duration::from_millis(rng.random_range(5..80))).await;
         let commands: [Vec<u8>; GROUP_COMMANDS] = std::array::from_fn(|_| {
             number += 1;
-            let set = KvWrite::Set { key: KEYS[rng.random_range(0..KEYS.len())], value: b"", flags: number };
+            let set = KvWrite::Set {
+                key: CONTENDED_KEYS[rng.random_range(0..CONTENDED_KEYS.len())],
+                value: b"",
+                flags: number,
+            };
             let mut command = Vec::new();
             Command::Txn(vec![TxnOp::Write(set)]).encode(&mut command);
             command
@@ -39,17 +43,17 @@ pub(crate) async fn run(clients: Clients, seed: u64) {
         };
         for outcome in join_all(entries.iter().map(|entry| propose_encoded(&clients, entry))).await {
             match outcome {
-                Some(Outcome::Group(each)) => each.iter().for_each(|outcome| report(&clients, outcome)),
-                Some(outcome) => report(&clients, &outcome),
+                Some(Outcome::Group(each)) => each.iter().for_each(|outcome| record_written_indexes(&clients, outcome)),
+                Some(outcome) => record_written_indexes(&clients, &outcome),
                 None => {}
             }
         }
     }
-    clients.left.fetch_sub(1, Ordering::SeqCst);
+    clients.running_count.fetch_sub(1, Ordering::SeqCst);
 }
 
 /// Reports the indexes in the response.
-fn report(clients: &Clients, outcome: &Outcome) {
+fn record_written_indexes(clients: &Clients, outcome: &Outcome) {
     let Outcome::Txn(Ok(results)) = outcome else { return };
     for result in results {
         if let TxnResult::Key(entry) = result {

@@ -20,37 +20,39 @@ const LATE_SYNC_DELAY: Duration = Duration::from_millis(400);
 
 /// The content of a log.
 #[derive(Debug, Clone, Default)]
-struct Content {
+struct LogContent {
     entries: BTreeMap<u64, Entry>,
     vote: Option<Vote>,
     purged: Option<LogId>,
 }
 
 /// A copy of a disk at some time.
-pub(crate) struct Image {
-    log: Content,
+pub(crate) struct DiskImage {
+    log: LogContent,
     snapshot: Option<(SnapshotMeta, Arc<Records>)>,
 }
 
 /// A write that has not reached the disk yet.
 #[derive(Debug)]
-enum Write {
+enum PendingWrite {
     Append(Vec<Entry>),
     Vote(Vote),
     TruncateAfter(Option<LogId>),
     Purge(LogId),
 }
 
-impl Content {
-    fn apply(&mut self, write: Write) {
+impl LogContent {
+    fn apply(&mut self, write: PendingWrite) {
         match write {
-            Write::Append(entries) => self.entries.extend(entries.into_iter().map(|entry| (entry.log_id.index, entry))),
-            Write::Vote(vote) => self.vote = Some(vote),
-            Write::TruncateAfter(last) => {
+            PendingWrite::Append(entries) => {
+                self.entries.extend(entries.into_iter().map(|entry| (entry.log_id.index, entry)))
+            }
+            PendingWrite::Vote(vote) => self.vote = Some(vote),
+            PendingWrite::TruncateAfter(last) => {
                 let from = last.map_or(0, |id| id.index + 1);
                 self.entries.split_off(&from);
             }
-            Write::Purge(upto) => {
+            PendingWrite::Purge(upto) => {
                 self.entries = self.entries.split_off(&(upto.index + 1));
                 self.purged = Some(upto);
             }
@@ -61,15 +63,15 @@ impl Content {
 #[derive(Debug)]
 struct Inner {
     /// The content that openraft sees.
-    visible: Content,
+    visible_to_raft: LogContent,
     /// The content on the disk.
-    on_disk: Content,
+    on_disk: LogContent,
     snapshot: Option<(SnapshotMeta, Arc<Records>)>,
     /// How often the node was started. Earlier incarnations of the node can no longer write.
     incarnation: u64,
     /// The beginning of the last flush, and the time at which its last write reaches the disk.
-    flush: Option<(SimInstant, SimInstant)>,
-    slowdown: u32,
+    last_flush_period: Option<(SimInstant, SimInstant)>,
+    slowdown_factor: u32,
 }
 
 /// A disk, which outlives the node that uses it.
@@ -82,12 +84,12 @@ pub(crate) struct Disk {
 impl Disk {
     pub(crate) fn new(mutant: Mutant) -> Disk {
         let inner = Inner {
-            visible: Content::default(),
-            on_disk: Content::default(),
+            visible_to_raft: LogContent::default(),
+            on_disk: LogContent::default(),
             snapshot: None,
             incarnation: 0,
-            flush: None,
-            slowdown: 1,
+            last_flush_period: None,
+            slowdown_factor: 1,
         };
         Disk { inner: Arc::new(Mutex::new(inner)), mutant }
     }
@@ -101,8 +103,8 @@ impl Disk {
     pub(crate) fn power_cycle(&self) -> (Log, u64) {
         let mut inner = self.lock();
         inner.incarnation += 1;
-        inner.visible = inner.on_disk.clone();
-        inner.flush = None;
+        inner.visible_to_raft = inner.on_disk.clone();
+        inner.last_flush_period = None;
         (
             Log { disk: self.clone(), incarnation: inner.incarnation, election_grace: ElectionGrace::default() },
             inner.incarnation,
@@ -110,13 +112,13 @@ impl Disk {
     }
 
     /// Returns a copy of the present content.
-    pub(crate) fn image(&self) -> Image {
+    pub(crate) fn image(&self) -> DiskImage {
         let inner = self.lock();
-        Image { log: inner.on_disk.clone(), snapshot: inner.snapshot.clone() }
+        DiskImage { log: inner.on_disk.clone(), snapshot: inner.snapshot.clone() }
     }
 
     /// Resets the disk to an older state. The node must not be running.
-    pub(crate) fn roll_back(&self, image: Image) {
+    pub(crate) fn roll_back(&self, image: DiskImage) {
         let mut inner = self.lock();
         inner.on_disk = image.log;
         inner.snapshot = image.snapshot;
@@ -125,19 +127,25 @@ impl Disk {
     /// Returns the vote and the end of the log. The node compares them with what other nodes remember.
     pub(crate) fn state(&self) -> DiskState {
         let inner = self.lock();
-        let last = inner.visible.entries.values().next_back().map(|entry| entry.log_id).max(inner.visible.purged);
+        let last = inner
+            .visible_to_raft
+            .entries
+            .values()
+            .next_back()
+            .map(|entry| entry.log_id)
+            .max(inner.visible_to_raft.purged);
         let snapshot = inner.snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
-        DiskState { vote: inner.visible.vote.map(|vote| vote.leader_id), last: last.max(snapshot) }
+        DiskState { vote: inner.visible_to_raft.vote.map(|vote| vote.leader_id), last_log_id: last.max(snapshot) }
     }
 
     /// Makes writes take this many times as long.
     pub(crate) fn slow_down(&self, times: u32) {
-        self.lock().slowdown = times;
+        self.lock().slowdown_factor = times;
     }
 
     /// Returns how long a flush takes.
     pub(crate) fn flush_time(&self) -> Duration {
-        SYNC_DURATION * self.lock().slowdown
+        SYNC_DURATION * self.lock().slowdown_factor
     }
 
     pub(crate) fn snapshot(&self) -> Option<(SnapshotMeta, Arc<Records>)> {
@@ -165,29 +173,29 @@ impl Log {
     }
 
     /// Starts a write. Returns the time at which it reaches the disk. As in konsuld, the writes that wait share the next flush.
-    fn begin(&self, late: Duration) -> io::Result<SimInstant> {
+    fn begin_write(&self, late: Duration) -> io::Result<SimInstant> {
         let mut inner = self.lock_if_alive()?;
-        let (begin, done) = match inner.flush {
+        let (begin, done) = match inner.last_flush_period {
             // A moment later, so that the writes stay in order.
             Some((begin, done)) if begin > now() && late.is_zero() => (begin, done + Duration::from_nanos(1)),
             last => {
                 let begin = last.map_or_else(now, |(_, done)| done.max(now()));
-                (begin, begin + SYNC_DURATION * inner.slowdown + late)
+                (begin, begin + SYNC_DURATION * inner.slowdown_factor + late)
             }
         };
-        inner.flush = Some((begin, done));
+        inner.last_flush_period = Some((begin, done));
         Ok(done)
     }
 
-    async fn end(&self, done: SimInstant, write: Write) -> io::Result<()> {
+    async fn finish_write(&self, done: SimInstant, write: PendingWrite) -> io::Result<()> {
         sleep(done - now()).await;
         self.lock_if_alive()?.on_disk.apply(write);
         Ok(())
     }
 
-    async fn write(&self, write: Write) -> io::Result<()> {
-        let done = self.begin(Duration::ZERO)?;
-        self.end(done, write).await
+    async fn write(&self, write: PendingWrite) -> io::Result<()> {
+        let done = self.begin_write(Duration::ZERO)?;
+        self.finish_write(done, write).await
     }
 }
 
@@ -196,8 +204,11 @@ impl RaftLogStorage<SimTypes> for Log {
 
     async fn get_log_state(&mut self) -> Result<LogState<SimTypes>, io::Error> {
         let inner = self.lock_if_alive()?;
-        let last = inner.visible.entries.values().next_back().map(|entry| entry.log_id);
-        Ok(LogState { last_purged_log_id: inner.visible.purged, last_log_id: last.or(inner.visible.purged) })
+        let last = inner.visible_to_raft.entries.values().next_back().map(|entry| entry.log_id);
+        Ok(LogState {
+            last_purged_log_id: inner.visible_to_raft.purged,
+            last_log_id: last.or(inner.visible_to_raft.purged),
+        })
     }
 
     async fn get_log_reader(&mut self) -> Log {
@@ -205,14 +216,14 @@ impl RaftLogStorage<SimTypes> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.lock_if_alive()?.visible.vote = Some(*vote);
+        self.lock_if_alive()?.visible_to_raft.vote = Some(*vote);
         if self.disk.mutant == Mutant::ForgetsVotes {
             return Ok(());
         }
         if self.disk.mutant == Mutant::Impatient {
-            return self.write(Write::Vote(*vote)).await;
+            return self.write(PendingWrite::Vote(*vote)).await;
         }
-        self.election_grace.flush_vote(vote.leader_id.term, self.write(Write::Vote(*vote))).await
+        self.election_grace.flush_vote(vote.leader_id.term, self.write(PendingWrite::Vote(*vote))).await
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<SimTypes>) -> Result<(), io::Error>
@@ -221,9 +232,9 @@ impl RaftLogStorage<SimTypes> for Log {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        self.lock_if_alive()?.visible.apply(Write::Append(entries.clone()));
+        self.lock_if_alive()?.visible_to_raft.apply(PendingWrite::Append(entries.clone()));
         let early = self.disk.mutant == Mutant::TellsBeforeSync;
-        let done = self.begin(if early { LATE_SYNC_DELAY } else { Duration::ZERO })?;
+        let done = self.begin_write(if early { LATE_SYNC_DELAY } else { Duration::ZERO })?;
         let log = self.clone();
         let callback = if early {
             callback.io_completed(Ok(()));
@@ -232,7 +243,7 @@ impl RaftLogStorage<SimTypes> for Log {
             Some(callback)
         };
         spawn(async move {
-            let ended = log.end(done, Write::Append(entries)).await;
+            let ended = log.finish_write(done, PendingWrite::Append(entries)).await;
             if let Some(callback) = callback {
                 callback.io_completed(ended);
             }
@@ -241,13 +252,13 @@ impl RaftLogStorage<SimTypes> for Log {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        self.lock_if_alive()?.visible.apply(Write::TruncateAfter(last));
-        self.write(Write::TruncateAfter(last)).await
+        self.lock_if_alive()?.visible_to_raft.apply(PendingWrite::TruncateAfter(last));
+        self.write(PendingWrite::TruncateAfter(last)).await
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        self.lock_if_alive()?.visible.apply(Write::Purge(upto));
-        self.write(Write::Purge(upto)).await
+        self.lock_if_alive()?.visible_to_raft.apply(PendingWrite::Purge(upto));
+        self.write(PendingWrite::Purge(upto)).await
     }
 }
 
@@ -256,10 +267,10 @@ impl RaftLogReader<SimTypes> for Log {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        Ok(self.lock_if_alive()?.visible.entries.range(range).map(|(_, entry)| entry.clone()).collect())
+        Ok(self.lock_if_alive()?.visible_to_raft.entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.lock_if_alive()?.visible.vote)
+        Ok(self.lock_if_alive()?.visible_to_raft.vote)
     }
 }

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time in which every follower has answered the leader.
 const ACK_WAIT: Duration = Duration::from_secs(1);
 /// How long clients write while some nodes are isolated.
-const WRITES_MS: std::ops::Range<u64> = 300..1_500;
+const WRITE_PHASE_MS: std::ops::Range<u64> = 300..1_500;
 
 pub(crate) async fn run(cluster: &Cluster, rng: &mut StdRng) -> Result<(), String> {
     let Some(leader) = heal(cluster).await? else { return Ok(()) };
@@ -32,13 +32,13 @@ pub(crate) async fn run(cluster: &Cluster, rng: &mut StdRng) -> Result<(), Strin
     let behind = others.split_off(cluster.ids().len() / 2 - 1);
     let image = cluster.disk(id).image();
     cut_off(cluster, &behind);
-    sleep(Duration::from_millis(rng.random_range(WRITES_MS))).await;
+    sleep(Duration::from_millis(rng.random_range(WRITE_PHASE_MS))).await;
     cluster.kill(id).await;
     cluster.disk(id).roll_back(image);
     cluster.oracle.record(Event::Fault(format!("the disk of node {id} is put back to an older state")));
     cluster.start(id).await?;
     sleep(LEASE_DURATION * 2).await;
-    let is_fenced = cluster.node(id).is_some_and(|node| node.disks.is_own_rolled_back());
+    let is_fenced = cluster.node(id).is_some_and(|node| node.peer_disk_states.is_own_rolled_back());
     // Only nodes without the newest entries remain.
     for up_to_date in others.into_iter().chain([leader.id]) {
         cluster.kill(up_to_date).await;
@@ -52,8 +52,8 @@ fn cut_off(cluster: &Cluster, nodes: &[u64]) {
     cluster.oracle.record(Event::Fault(format!("nodes {nodes:?} are cut off")));
     for node in nodes {
         for other in cluster.ids().into_iter().filter(|other| other != node) {
-            cluster.network.cut(*node, other);
-            cluster.network.cut(other, *node);
+            cluster.network.cut_link(*node, other);
+            cluster.network.cut_link(other, *node);
         }
     }
 }
@@ -77,12 +77,12 @@ async fn heal(cluster: &Cluster) -> Result<Option<RunningNode>, String> {
 
 /// The leader admits the node under another id, and it becomes a voter again.
 async fn join_again(cluster: &Cluster, id: u64) -> Result<(), String> {
-    let fresh = cluster.replace(id).await?;
-    spawn(newcomers::read(cluster.clone(), fresh));
+    let fresh = cluster.replace_node(id).await?;
+    spawn(newcomers::read_until_served(cluster.clone(), fresh));
     let until = now() + RECOVERY_TIMEOUT;
     while now() < until && !cluster.oracle.is_violated() {
         let Some(leader) = heal(cluster).await? else { break };
-        let (index, _) = leader.machine.digest().map_err(|error| error.to_string())?;
+        let (index, _) = leader.state_machine.digest().map_err(|error| error.to_string())?;
         cluster.oracle.record(Event::Admitted { node: fresh, index });
         let info = NodeInfo { name: format!("n{fresh}"), ..NodeInfo::default() };
         let voters: BTreeSet<u64> = cluster.ids().into_iter().collect();

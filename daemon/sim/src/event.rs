@@ -4,7 +4,7 @@ use konsul_state::Digest;
 
 /// A term and the node that leads in it. In openraft, a node with a higher id can win a term that another node has already won.
 /// Therefore leaders are ordered by this pair, not by the term alone.
-pub(crate) type Leader = (u64, u64);
+pub(crate) type TermAndLeader = (u64, u64);
 
 /// An event that the invariants check.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub(crate) enum Event {
     Applied {
         node: u64,
         index: u64,
-        leader: Leader,
+        leader: TermAndLeader,
         content: u64,
     },
     WriteBegan {

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use std::time::Duration;
 
 /// Pause between two faults.
-const PAUSE_MS: std::ops::Range<u64> = 100..1500;
+const FAULT_PAUSE_MS: std::ops::Range<u64> = 100..1500;
 /// How long an isolated leader stays alone.
 const ISOLATION_DURATION: Duration = Duration::from_secs(3);
 /// How many entries remain when a node purges its log.
@@ -44,7 +44,7 @@ pub(crate) async fn run(
 ) -> Result<(), String> {
     let until = now() + time;
     while now() < until && !cluster.oracle.is_violated() {
-        sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
+        sleep(Duration::from_millis(rng.random_range(FAULT_PAUSE_MS))).await;
         match faults {
             Faults::All => inject_one(cluster, rng, transfers).await?,
             Faults::LonelyLeaders => isolate_leader(cluster).await,
@@ -54,7 +54,7 @@ pub(crate) async fn run(
                 inject_one(cluster, rng, transfers).await?;
             }
             Faults::AllAtDistance => {
-                distance::set_distance(cluster, rng, &[0, 0, 70, 70, 150, 300, 600]);
+                distance::set_random_round_trip(cluster, rng, &[0, 0, 70, 70, 150, 300, 600]);
                 inject_one(cluster, rng, transfers).await?;
             }
             Faults::Distance => distance::replace_leader(cluster, rng).await?,
@@ -79,8 +79,8 @@ async fn isolate_leader(cluster: &Cluster) {
 fn cut_off(cluster: &Cluster, id: u64) {
     cluster.oracle.record(Event::Fault(format!("node {id} is cut off")));
     for other in cluster.ids().into_iter().filter(|other| *other != id) {
-        cluster.network.cut(id, other);
-        cluster.network.cut(other, id);
+        cluster.network.cut_link(id, other);
+        cluster.network.cut_link(other, id);
     }
 }
 
@@ -105,7 +105,7 @@ async fn inject_one(cluster: &Cluster, rng: &mut StdRng, transfers: bool) -> Res
         4 | 5 => cut_off(cluster, leader.map_or(id, |leader| leader.id)),
         6 => {
             note(format!("the messages of node {id} do not arrive"));
-            others.for_each(|other| cluster.network.cut(id, other));
+            others.for_each(|other| cluster.network.cut_link(id, other));
         }
         7 | 8 => {
             note("the network is healed".to_owned());
@@ -125,7 +125,7 @@ async fn inject_one(cluster: &Cluster, rng: &mut StdRng, transfers: bool) -> Res
             note(format!("the links of node {id} are slow"));
             others.for_each(|other| cluster.network.slow_down(id, other));
         }
-        12 => snapshot(cluster, id).await,
+        12 => snapshot_and_purge(cluster, id).await,
         13 => disk_rollback::run(cluster, rng).await?,
         _ if transfers => {
             if let Some(leader) = leader {
@@ -140,10 +140,10 @@ async fn inject_one(cluster: &Cluster, rng: &mut StdRng, transfers: bool) -> Res
 }
 
 /// Makes a running node take a snapshot and purge most of its log.
-async fn snapshot(cluster: &Cluster, id: u64) {
+async fn snapshot_and_purge(cluster: &Cluster, id: u64) {
     let Some(node) = cluster.node(id) else { return };
     cluster.oracle.record(Event::Fault(format!("node {id} takes a snapshot")));
-    let Ok((applied, _)) = node.machine.digest() else { return };
+    let Ok((applied, _)) = node.state_machine.digest() else { return };
     // The call fails if the node stops meanwhile.
     if node.raft.trigger().snapshot().await.is_ok() {
         sleep(Duration::from_millis(20)).await;

@@ -44,15 +44,15 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use std::time::Duration;
 
-const CLIENTS: usize = 4;
+const CLIENT_COUNT: usize = 4;
 /// The number of clients that compete for the same lock.
-const LOCKERS: usize = 3;
+const LOCK_CLIENT_COUNT: usize = 3;
 
 /// The options of a run, apart from its seed.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
     /// How long faults are injected, in simulated time.
-    pub time: Duration,
+    pub fault_duration: Duration,
     /// The types of faults.
     pub faults: Faults,
     /// The deliberate defect.
@@ -64,7 +64,7 @@ pub fn run(seed: u64, options: Options) -> Result<Report, String> {
     SimRuntime::with_seed(seed).block_on(simulate(seed, options))
 }
 
-async fn simulate(seed: u64, Options { time, faults, mutant }: Options) -> Result<Report, String> {
+async fn simulate(seed: u64, Options { fault_duration, faults, mutant }: Options) -> Result<Report, String> {
     let mut rng = StdRng::seed_from_u64(seed);
     let oracle = Oracle::new(seed);
     let nodes = if rng.random_bool(0.7) { 3 } else { 5 };
@@ -73,13 +73,14 @@ async fn simulate(seed: u64, Options { time, faults, mutant }: Options) -> Resul
     cluster.form().await?;
     // Each write would also renew the lease.
     let is_idle = faults == Faults::Distance;
-    let client_count = if is_idle { 0 } else { CLIENTS };
+    let client_count = if is_idle { 0 } else { CLIENT_COUNT };
     let clients = Clients::new(cluster.clone(), client_count, !transfers);
     for client in 0..client_count {
         types::spawn(clients.clone().run(client, rng.random()));
     }
     // Other mutants have their own invariants, which must detect them first.
-    let lockers = if !is_idle && matches!(mutant, Mutant::None | Mutant::RenewsUnasked) { LOCKERS } else { 0 };
+    let lockers =
+        if !is_idle && matches!(mutant, Mutant::None | Mutant::RenewsUnasked) { LOCK_CLIENT_COUNT } else { 0 };
     for _ in 0..lockers {
         types::spawn(lockers::run(clients.clone(), rng.random()));
     }
@@ -89,9 +90,9 @@ async fn simulate(seed: u64, Options { time, faults, mutant }: Options) -> Resul
     if !is_idle && matches!(mutant, Mutant::None | Mutant::SharesIndexes) {
         types::spawn(contending_writers::run(clients.clone(), rng.random()));
     }
-    faults::run(&cluster, &mut rng, (faults, time), transfers).await?;
+    faults::run(&cluster, &mut rng, (faults, fault_duration), transfers).await?;
     if !oracle.is_violated() {
-        liveness::settle(&cluster, &clients).await?;
+        liveness::heal_and_check_recovery(&cluster, &clients).await?;
     }
     for id in cluster.ids() {
         cluster.kill(id).await;

@@ -12,9 +12,9 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Ends all faults, waits until a write is acknowledged and applied on every node, and reports the final values.
-pub(crate) async fn settle(cluster: &Cluster, clients: &Clients) -> Result<(), String> {
+pub(crate) async fn heal_and_check_recovery(cluster: &Cluster, clients: &Clients) -> Result<(), String> {
     let oracle = &cluster.oracle;
-    clients.stop.store(true, Ordering::SeqCst);
+    clients.should_stop.store(true, Ordering::SeqCst);
     cluster.network.heal();
     for id in cluster.ids() {
         cluster.disk(id).slow_down(1);
@@ -22,7 +22,7 @@ pub(crate) async fn settle(cluster: &Cluster, clients: &Clients) -> Result<(), S
     }
     oracle.record(Event::Fault("all is mended".to_owned()));
     let until = now() + RECOVERY_TIMEOUT;
-    while clients.left.load(Ordering::SeqCst) > 0 {
+    while clients.running_count.load(Ordering::SeqCst) > 0 {
         if now() > until {
             oracle.record(Event::Stuck("requests end"));
             return Ok(());
@@ -39,7 +39,7 @@ pub(crate) async fn settle(cluster: &Cluster, clients: &Clients) -> Result<(), S
         let Some(leader) = cluster.running().into_iter().find(|node| node.leads()) else { continue };
         attempt += 1;
         if clients.write(&leader, format!("last/{attempt}"), 1).await {
-            break leader.machine.digest().map_err(|error| error.to_string())?.0;
+            break leader.state_machine.digest().map_err(|error| error.to_string())?.0;
         }
     };
     for node in cluster.running() {
@@ -50,10 +50,10 @@ pub(crate) async fn settle(cluster: &Cluster, clients: &Clients) -> Result<(), S
         }
     }
     for node in cluster.running() {
-        let (index, digest) = node.machine.digest().map_err(|error| error.to_string())?;
+        let (index, digest) = node.state_machine.digest().map_err(|error| error.to_string())?;
         oracle.record(Event::State { node: node.id, index, digest });
         for key in clients.keys() {
-            let number = node.machine.number(&key).map_err(|error| error.to_string())?;
+            let number = node.state_machine.read_key_as_number(&key).map_err(|error| error.to_string())?;
             oracle.record(Event::Left { node: node.id, key, number });
         }
     }

@@ -12,8 +12,8 @@ use heed::{EnvFlags, EnvOpenOptions};
 use konsul_replication::clock::Timestamp;
 use konsul_replication::storage::{ClusterTime, SessionQueue};
 use konsul_state::{
-    AclMode, Command, Digest, Index, KvWrite, Loader, Outcome, Record, SessionChange, StateError, Store, Times, View,
-    stamp,
+    AclMode, Command, CommandTimes, Digest, Index, KvWrite, Loader, Outcome, Record, SessionChange, StateError, Store,
+    View, prepend_times,
 };
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -30,7 +30,7 @@ type SimSnapshot = openraft::alias::SnapshotOf<SimTypes, Arc<Records>>;
 /// Size of the memory map, which is enough for every run. It reserves addresses, not memory.
 const MAP_BYTES: usize = 64 << 20;
 /// The key that clients without a token write.
-pub(crate) const ANONYMOUS_KEY: &[u8] = b"without a token";
+pub(crate) const ANONYMOUS_WRITE_KEY: &[u8] = b"without a token";
 
 struct Inner {
     store: Store,
@@ -38,7 +38,7 @@ struct Inner {
     membership: StoredMembership,
     time: ClusterTime,
     /// The expiry times of sessions, with the term in which this node leads.
-    sessions: Option<(u64, SessionQueue)>,
+    term_and_sessions: Option<(u64, SessionQueue)>,
     /// The directory of `store`, which is deleted when this value is dropped.
     _dir: TempDir,
 }
@@ -51,13 +51,13 @@ pub(crate) struct Machine {
     disk: Disk,
     oracle: Oracle,
     mutant: Mutant,
-    began: SimInstant,
+    started_at: SimInstant,
 }
 
 /// Returns whether a client without a token sent this command.
-fn is_without_token(payload: &Payload) -> bool {
+fn is_anonymous_write(payload: &Payload) -> bool {
     let EntryPayload::Normal(proposal) = payload else { return false };
-    proposal.0.windows(ANONYMOUS_KEY.len()).any(|part| part == ANONYMOUS_KEY)
+    proposal.0.windows(ANONYMOUS_WRITE_KEY.len()).any(|part| part == ANONYMOUS_WRITE_KEY)
 }
 
 impl Inner {
@@ -67,14 +67,14 @@ impl Inner {
         membership: StoredMembership,
         now: Timestamp,
     ) -> io::Result<Inner> {
-        let times = store.view().and_then(|view| view.times()).map_err(io::Error::other)?;
+        let times = store.view().and_then(|view| view.last_command_times()).map_err(io::Error::other)?;
         let mut time = ClusterTime::default();
-        time.applied(times.cluster_ms, now);
-        Ok(Inner { store, applied, membership, time, sessions: None, _dir: dir })
+        time.advance_to(times.cluster_ms, now);
+        Ok(Inner { store, applied, membership, time, term_and_sessions: None, _dir: dir })
     }
 }
 
-fn open() -> io::Result<(Store, TempDir)> {
+fn open_temp_store() -> io::Result<(Store, TempDir)> {
     let dir = tempfile::tempdir()?;
     let mut options = EnvOpenOptions::new().read_txn_without_tls();
     options.map_size(MAP_BYTES).max_dbs(64);
@@ -85,8 +85,8 @@ fn open() -> io::Result<(Store, TempDir)> {
     Ok((Store::open(env).map_err(io::Error::other)?, dir))
 }
 
-fn filled(records: &Records) -> io::Result<(Store, TempDir)> {
-    let (store, dir) = open()?;
+fn store_from_records(records: &Records) -> io::Result<(Store, TempDir)> {
+    let (store, dir) = open_temp_store()?;
     let mut loader = Loader::new(&store).map_err(io::Error::other)?;
     for (table, key, value) in records {
         loader.put(Record { table: *table, key, value }).map_err(io::Error::other)?;
@@ -100,23 +100,26 @@ impl Machine {
     pub(crate) fn start(node: u64, disk: Disk, oracle: Oracle, mutant: Mutant) -> io::Result<Machine> {
         let inner = match disk.snapshot() {
             Some((meta, records)) => {
-                Inner::new(filled(&records)?, meta.last_log_id, meta.last_membership, Timestamp::default())?
+                Inner::new(store_from_records(&records)?, meta.last_log_id, meta.last_membership, Timestamp::default())?
             }
-            None => Inner::new(open()?, None, StoredMembership::default(), Timestamp::default())?,
+            None => Inner::new(open_temp_store()?, None, StoredMembership::default(), Timestamp::default())?,
         };
-        Ok(Machine { node, inner: Arc::new(Mutex::new(inner)), disk, oracle, mutant, began: now() })
+        Ok(Machine { node, inner: Arc::new(Mutex::new(inner)), disk, oracle, mutant, started_at: now() })
     }
 
     /// Returns the time since this incarnation of the node began.
     fn now(&self) -> Timestamp {
-        Timestamp::from_start(now() - self.began)
+        Timestamp::from_start(now() - self.started_at)
     }
 
     /// Returns the log entry for a command that this node accepts now. The clocks of the nodes differ by hours.
-    pub(crate) fn entry(&self, command: &[u8]) -> Bytes {
+    pub(crate) fn timestamped_entry(&self, command: &[u8]) -> Bytes {
         let now = self.now();
-        let times = Times { wall_ms: now.as_millis() + self.node * 3_600_000, cluster_ms: self.lock().time.at(now) };
-        Bytes::from(stamp(times, command))
+        let times = CommandTimes {
+            wall_ms: now.as_millis() + self.node * 3_600_000,
+            cluster_ms: self.lock().time.cluster_ms_at(now),
+        };
+        Bytes::from(prepend_times(times, command))
     }
 
     /// Returns the sessions that were not renewed in time. `term`: the term in which this node leads; `None`: it does not lead.
@@ -124,29 +127,29 @@ impl Machine {
         let now = self.now();
         let mut inner = self.lock();
         let Some(term) = term else {
-            inner.sessions = None;
+            inner.term_and_sessions = None;
             return Ok(Vec::new());
         };
-        if inner.sessions.as_ref().is_none_or(|(of, _)| *of != term) {
+        if inner.term_and_sessions.as_ref().is_none_or(|(of, _)| *of != term) {
             let mut queue = SessionQueue::default();
             let view = inner.store.view()?;
             view.sessions()?.iter().for_each(|session| queue.add(session.value.id, session.value.ttl_ms, now));
-            inner.sessions = Some((term, queue));
+            inner.term_and_sessions = Some((term, queue));
         }
-        Ok(inner.sessions.as_mut().map_or_else(Vec::new, |(_, queue)| queue.take_expired(now, sessions_max)))
+        Ok(inner.term_and_sessions.as_mut().map_or_else(Vec::new, |(_, queue)| queue.take_expired(now, sessions_max)))
     }
 
     /// Renews a session on the leader. Returns whether the session exists.
     pub(crate) fn renew_session(&self, session: [u8; 16]) -> bool {
         let now = self.now();
-        self.lock().sessions.as_mut().is_some_and(|(_, queue)| queue.renew(session, now))
+        self.lock().term_and_sessions.as_mut().is_some_and(|(_, queue)| queue.renew(session, now))
     }
 
     /// Applies changes of sessions to their expiry times.
-    fn sessions_changed(&self, inner: &mut Inner, changes: &[SessionChange]) -> Result<(), StateError> {
+    fn apply_session_changes(&self, inner: &mut Inner, changes: &[SessionChange]) -> Result<(), StateError> {
         let now = self.now();
         for change in changes {
-            let queue = inner.sessions.as_mut().map(|(_, queue)| queue);
+            let queue = inner.term_and_sessions.as_mut().map(|(_, queue)| queue);
             match *change {
                 SessionChange::Created { id, ttl_ms } => queue.into_iter().for_each(|queue| queue.add(id, ttl_ms, now)),
                 SessionChange::Ended { id, .. } => {
@@ -180,7 +183,7 @@ impl Machine {
     }
 
     /// Returns the number that a key has on this node, or 0 if the key does not exist.
-    pub(crate) fn number(&self, key: &str) -> io::Result<u64> {
+    pub(crate) fn read_key_as_number(&self, key: &str) -> io::Result<u64> {
         let view = self.view().map_err(io::Error::other)?;
         let (entry, _) = view.kv_get(key.as_bytes()).map_err(io::Error::other)?;
         let Some(entry) = entry else { return Ok(0) };
@@ -218,15 +221,15 @@ impl Machine {
         };
         let by = id.committed_leader_id();
         let leader = (by.term, by.node_id);
-        batch.set_position(index, &leader.0.to_be_bytes(), None)?;
-        let cluster_ms = batch.times().cluster_ms;
+        batch.set_raft_position(index, &leader.0.to_be_bytes(), None)?;
+        let cluster_ms = batch.last_command_times().cluster_ms;
         let changes = batch.commit()?;
-        if outcome == Outcome::Written(true) && is_without_token(payload) {
+        if outcome == Outcome::Written(true) && is_anonymous_write(payload) {
             let is_guarded = inner.store.view()?.acl_mode()? == AclMode::On;
             self.oracle.record(Event::WrittenWithoutToken { node: self.node, index: id.index, is_guarded });
         }
-        inner.time.applied(cluster_ms, self.now());
-        self.sessions_changed(&mut inner, &changes.sessions)?;
+        inner.time.advance_to(cluster_ms, self.now());
+        self.apply_session_changes(&mut inner, &changes.sessions)?;
         inner.applied = Some(id);
         if let Some(membership) = membership {
             inner.membership = membership;
@@ -253,7 +256,7 @@ impl Machine {
 
 impl RaftStateMachine<SimTypes> for Machine {
     type SnapshotData = Arc<Records>;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SimSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let inner = self.lock();
@@ -274,12 +277,13 @@ impl RaftStateMachine<SimTypes> for Machine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder { disk: self.disk.clone(), snapshot: self.take_snapshot().map_err(|e| e.to_string()) }
+    async fn get_snapshot_builder(&mut self) -> SimSnapshotBuilder {
+        SimSnapshotBuilder { disk: self.disk.clone(), snapshot: self.take_snapshot().map_err(|e| e.to_string()) }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, records: Arc<Records>) -> Result<(), io::Error> {
-        let fresh = Inner::new(filled(&records)?, meta.last_log_id, meta.last_membership.clone(), self.now())?;
+        let fresh =
+            Inner::new(store_from_records(&records)?, meta.last_log_id, meta.last_membership.clone(), self.now())?;
         self.disk.put_snapshot(meta.clone(), records);
         *self.lock() = fresh;
         Ok(())
@@ -291,12 +295,12 @@ impl RaftStateMachine<SimTypes> for Machine {
 }
 
 /// Builds a snapshot of the state at the time of the request.
-pub(crate) struct Builder {
+pub(crate) struct SimSnapshotBuilder {
     disk: Disk,
     snapshot: Result<(SnapshotMeta, Arc<Records>), String>,
 }
 
-impl RaftSnapshotBuilder<SimTypes> for Builder {
+impl RaftSnapshotBuilder<SimTypes> for SimSnapshotBuilder {
     type SnapshotData = Arc<Records>;
 
     async fn build_snapshot(&mut self) -> Result<SimSnapshot, io::Error> {

@@ -31,7 +31,8 @@ struct Args {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let options = Options { time: Duration::from_secs(args.seconds), faults: args.faults, mutant: args.mutant };
+    let options =
+        Options { fault_duration: Duration::from_secs(args.seconds), faults: args.faults, mutant: args.mutant };
     let began = Instant::now();
     let (mut writes, mut reads, mut locks, mut leaders) = (0, 0, 0, 0);
     for seed in args.seed..args.seed.saturating_add(args.count) {
@@ -42,15 +43,18 @@ fn main() -> ExitCode {
                 return ExitCode::from(2);
             }
         };
-        writes += report.writes;
+        writes += report.acked_writes;
         reads += report.reads;
-        locks += report.locks;
-        leaders += report.leaders;
+        locks += report.acquired_locks;
+        leaders += report.terms_with_leader;
         if args.show || report.violation.is_some() {
-            report.tail.iter().for_each(|line| println!("{line}"));
+            report.last_events.iter().for_each(|line| println!("{line}"));
         }
         if let Some(violation) = report.violation {
-            println!("seed {seed}: {} after {:?}: {}", violation.invariant, violation.at, violation.what);
+            println!(
+                "seed {seed}: {} after {:?}: {}",
+                violation.invariant, violation.time_since_start, violation.description
+            );
             println!("again: konsul-sim --seed {seed} --count 1 --seconds {} --show", args.seconds);
             return ExitCode::FAILURE;
         }

@@ -24,7 +24,7 @@ use std::time::Duration;
 /// The latency in one direction without faults.
 const LATENCY_US: std::ops::Range<u64> = 100..900;
 /// The latency in one direction over a slow link.
-const SLOW_US: std::ops::Range<u64> = 5_000..60_000;
+const SLOW_LINK_LATENCY_US: std::ops::Range<u64> = 5_000..60_000;
 /// openraft's pause between attempts to reach an absent node.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -37,7 +37,7 @@ pub(crate) struct Node {
     /// leader.
     pub(crate) may_vote_after: SimInstant,
     /// The node's memory of the disks of all nodes.
-    pub(crate) disks: DiskStates,
+    pub(crate) known_disk_states: DiskStates,
     pub(crate) disk: Disk,
     pub(crate) election_grace: ElectionGrace,
 }
@@ -45,22 +45,22 @@ pub(crate) struct Node {
 impl Node {
     /// Returns an error if the disk of the node was reset. Such a node gives no vote and acknowledges nothing.
     fn check_no_rollback(&self) -> Result<(), String> {
-        if self.disks.is_own_rolled_back() { Err("its disk was reset".to_owned()) } else { Ok(()) }
+        if self.known_disk_states.is_own_rolled_back() { Err("its disk was reset".to_owned()) } else { Ok(()) }
     }
 }
 
 struct Inner {
     rng: StdRng,
     nodes: BTreeMap<u64, Node>,
-    cut: BTreeSet<(u64, u64)>,
-    slow: BTreeSet<(u64, u64)>,
+    cut_links: BTreeSet<(u64, u64)>,
+    slow_links: BTreeSet<(u64, u64)>,
     /// The number of lost messages per thousand.
     loss_per_mille: u32,
     /// The time that distance adds to each round trip.
-    round_trip: Duration,
+    extra_round_trip: Duration,
     /// Pairs of incarnations that have exchanged messages. With their first message they also exchange their memories of each other's
     /// disks.
-    greeted: BTreeSet<[(u64, u64); 2]>,
+    connected_pairs: BTreeSet<[(u64, u64); 2]>,
 }
 
 /// A simulated network. Cloned handles refer to the same one.
@@ -75,11 +75,11 @@ impl Network {
         let inner = Inner {
             rng: StdRng::seed_from_u64(seed),
             nodes: BTreeMap::new(),
-            cut: BTreeSet::new(),
-            slow: BTreeSet::new(),
+            cut_links: BTreeSet::new(),
+            slow_links: BTreeSet::new(),
             loss_per_mille: 0,
-            round_trip: Duration::ZERO,
-            greeted: BTreeSet::new(),
+            extra_round_trip: Duration::ZERO,
+            connected_pairs: BTreeSet::new(),
         };
         Network { inner: Arc::new(Mutex::new(inner)), mutant }
     }
@@ -97,12 +97,12 @@ impl Network {
     }
 
     /// Cuts the link from one node to another, in this direction only.
-    pub(crate) fn cut(&self, from: u64, to: u64) {
-        self.lock().cut.insert((from, to));
+    pub(crate) fn cut_link(&self, from: u64, to: u64) {
+        self.lock().cut_links.insert((from, to));
     }
 
     pub(crate) fn slow_down(&self, from: u64, to: u64) {
-        self.lock().slow.insert((from, to));
+        self.lock().slow_links.insert((from, to));
     }
 
     pub(crate) fn set_loss(&self, of_a_thousand: u32) {
@@ -110,24 +110,24 @@ impl Network {
     }
 
     pub(crate) fn set_round_trip(&self, round_trip: Duration) {
-        self.lock().round_trip = round_trip;
+        self.lock().extra_round_trip = round_trip;
     }
 
     pub(crate) fn heal(&self) {
         let mut inner = self.lock();
-        inner.cut.clear();
-        inner.slow.clear();
+        inner.cut_links.clear();
+        inner.slow_links.clear();
         inner.loss_per_mille = 0;
-        inner.round_trip = Duration::ZERO;
+        inner.extra_round_trip = Duration::ZERO;
     }
 
     /// Returns the latency of a message, or `None` if it is lost.
-    fn delay(&self, from: u64, to: u64) -> Option<Duration> {
+    fn latency_unless_lost(&self, from: u64, to: u64) -> Option<Duration> {
         let mut inner = self.lock();
-        let range = if inner.slow.contains(&(from, to)) { SLOW_US } else { LATENCY_US };
-        let delay = Duration::from_micros(inner.rng.random_range(range)) + inner.round_trip / 2;
+        let range = if inner.slow_links.contains(&(from, to)) { SLOW_LINK_LATENCY_US } else { LATENCY_US };
+        let delay = Duration::from_micros(inner.rng.random_range(range)) + inner.extra_round_trip / 2;
         let lost = inner.loss_per_mille > 0 && inner.rng.random_range(0..1000) < inner.loss_per_mille;
-        (!lost && !inner.cut.contains(&(from, to))).then_some(delay)
+        (!lost && !inner.cut_links.contains(&(from, to))).then_some(delay)
     }
 
     /// Returns whether this incarnation of the node still runs.
@@ -140,14 +140,18 @@ impl Network {
     }
 
     /// At the first message between two incarnations, each node compares its disk with what the other one remembers of it.
-    fn greet(&self, from: (u64, u64), to: (u64, u64)) {
+    fn exchange_disk_states_once(&self, from: (u64, u64), to: (u64, u64)) {
         let pair = if from < to { [from, to] } else { [to, from] };
-        if !self.lock().greeted.insert(pair) {
+        if !self.lock().connected_pairs.insert(pair) {
             return;
         }
         let (Some(sender), Some(receiver)) = (self.node(from.0), self.node(to.0)) else { return };
-        receiver.disks.compare_own(&format!("node {}", from.0), sender.disks.seen(to.0));
-        sender.disks.compare_own(&format!("node {}", to.0), receiver.disks.seen(from.0));
+        receiver
+            .known_disk_states
+            .detect_own_rollback(&format!("node {}", from.0), sender.known_disk_states.highest_seen(to.0));
+        sender
+            .known_disk_states
+            .detect_own_rollback(&format!("node {}", to.0), receiver.known_disk_states.highest_seen(from.0));
     }
 
     /// Sends a message, lets the receiver process it with `serve`, and returns its response.
@@ -170,18 +174,18 @@ impl Network {
         if !self.is_running(from.0, from.1) {
             return lost().await;
         }
-        let Some(there) = self.delay(from.0, to) else { return lost().await };
+        let Some(there) = self.latency_unless_lost(from.0, to) else { return lost().await };
         sleep(there).await;
         let Some(node) = self.node(to) else { return Err(format!("node {to} is down")) };
         let life = node.incarnation;
         if self.mutant != Mutant::ForgetsDisks {
-            self.greet(from, (to, life));
+            self.exchange_disk_states_once(from, (to, life));
         }
         let response = serve(node).await;
         if !self.is_running(to, life) {
             return lost().await;
         }
-        let Some(back) = self.delay(to, from.0) else { return lost().await };
+        let Some(back) = self.latency_unless_lost(to, from.0) else { return lost().await };
         sleep(back).await;
         response
     }
@@ -193,20 +197,20 @@ pub(crate) struct Sender {
     pub(crate) network: Network,
     pub(crate) id: u64,
     pub(crate) incarnation: u64,
-    pub(crate) disks: DiskStates,
+    pub(crate) known_disk_states: DiskStates,
     pub(crate) election_grace: ElectionGrace,
 }
 
 pub(crate) struct Client {
     sender: Sender,
-    to: u64,
+    target_id: u64,
 }
 
 impl RaftNetworkFactory<SimTypes> for Sender {
     type Network = Client;
 
-    async fn new_client(&mut self, to: u64, _: &NodeInfo) -> Client {
-        Client { sender: self.clone(), to }
+    async fn new_client(&mut self, target_id: u64, _: &NodeInfo) -> Client {
+        Client { sender: self.clone(), target_id }
     }
 }
 
@@ -225,13 +229,13 @@ impl Client {
         Fut: Future<Output = Result<R, String>> + Send,
     {
         let Sender { network, id, incarnation, .. } = &self.sender;
-        let requested = network.call((*id, *incarnation), self.to, option.soft_ttl(), serve);
+        let requested = network.call((*id, *incarnation), self.target_id, option.soft_ttl(), serve);
         let response = SimRuntime::timeout(option.soft_ttl().max(slow), requested).await;
-        response.unwrap_or_else(|_| Err(format!("node {} is too slow", self.to))).map_err(unreachable_node)
+        response.unwrap_or_else(|_| Err(format!("node {} is too slow", self.target_id))).map_err(unreachable_node)
     }
 }
 
-fn may_vote(rpc: &VoteRequest<SimTypes>, node: &Node) -> Result<(), String> {
+fn check_may_vote(rpc: &VoteRequest<SimTypes>, node: &Node) -> Result<(), String> {
     node.check_no_rollback()?;
     if rpc.leadership_transfer || now() >= node.may_vote_after {
         return Ok(());
@@ -247,25 +251,26 @@ impl RaftNetworkV2<SimTypes> for Client {
         rpc: AppendEntriesRequest<SimTypes>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<SimTypes>, RpcError> {
-        let (vote, last) = (rpc.vote.leader_id, rpc.entries.last().map(|entry| entry.log_id).max(rpc.prev_log_id));
+        let (vote, last_log_id) =
+            (rpc.vote.leader_id, rpc.entries.last().map(|entry| entry.log_id).max(rpc.prev_log_id));
         let drops_late = self.sender.network.mutant == Mutant::DropsLateHeartbeats;
         let late = if drops_late { Duration::ZERO } else { RESPONSE_TIMEOUT_MIN };
         let slow = if rpc.entries.is_empty() { late } else { FLUSH_TIME_MAX };
         let responses_early = self.sender.network.mutant != Mutant::HeartbeatsWait;
         let serve = |node: Node| async move {
             node.check_no_rollback()?;
-            slow_flush::append(&node.raft, &node.election_grace, rpc, || responses_early)
+            slow_flush::handle_append_entries(&node.raft, &node.election_grace, rpc, || responses_early)
                 .await
                 .map_err(|e| e.to_string())
         };
         let response = self.call(&option, slow, serve).await?;
         let acknowledged = match &response {
-            AppendEntriesResponse::Success => Some(last),
-            AppendEntriesResponse::PartialSuccess(last) => Some(*last),
+            AppendEntriesResponse::Success => Some(last_log_id),
+            AppendEntriesResponse::PartialSuccess(last_log_id) => Some(*last_log_id),
             AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
         };
-        if let Some(last) = acknowledged {
-            self.sender.disks.record(self.to, DiskState { vote: Some(vote), last });
+        if let Some(last_log_id) = acknowledged {
+            self.sender.known_disk_states.record(self.target_id, DiskState { vote: Some(vote), last_log_id });
         }
         Ok(response)
     }
@@ -276,11 +281,13 @@ impl RaftNetworkV2<SimTypes> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse<SimTypes>, RpcError> {
         let serve = |node: Node| async move {
-            may_vote(&rpc, &node)?;
+            check_may_vote(&rpc, &node)?;
             node.raft.vote(rpc).await.map_err(|e| e.to_string())
         };
         let response = self.call(&option, VOTE_TIMEOUT, serve).await?;
-        self.sender.disks.record(self.to, DiskState { vote: Some(response.vote.leader_id), last: None });
+        self.sender
+            .known_disk_states
+            .record(self.target_id, DiskState { vote: Some(response.vote.leader_id), last_log_id: None });
         Ok(response)
     }
 
@@ -289,10 +296,10 @@ impl RaftNetworkV2<SimTypes> for Client {
         rpc: VoteRequest<SimTypes>,
         option: RPCOption,
     ) -> Result<VoteResponse<SimTypes>, RpcError> {
-        self.sender.election_grace.allow_pre_vote().map_err(|why| unreachable_node(why.to_owned()))?;
+        self.sender.election_grace.check_pre_vote_allowed().map_err(|why| unreachable_node(why.to_owned()))?;
         let serve = |node: Node| async move {
-            may_vote(&rpc, &node)?;
-            node.election_grace.allow_pre_vote()?;
+            check_may_vote(&rpc, &node)?;
+            node.election_grace.check_pre_vote_allowed()?;
             node.raft.pre_vote(rpc).await.map_err(|e| e.to_string())
         };
         self.call(&option, RESPONSE_TIMEOUT_MIN, serve).await
@@ -305,7 +312,7 @@ impl RaftNetworkV2<SimTypes> for Client {
     ) -> Result<openraft::raft::TransferLeaderResponse<SimTypes>, RpcError> {
         let serve = |node: Node| async move {
             node.check_no_rollback()?;
-            slow_flush::take_over(&node.raft, &node.election_grace, rpc, node.disk.flush_time())
+            slow_flush::handle_leader_transfer(&node.raft, &node.election_grace, rpc, node.disk.flush_time())
                 .await
                 .map_err(|e| e.to_string())
         };
@@ -320,7 +327,7 @@ impl RaftNetworkV2<SimTypes> for Client {
         _: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<SimTypes>, StreamingError<SimTypes>> {
-        let last = snapshot.meta.last_log_id;
+        let last_log_id = snapshot.meta.last_log_id;
         let serve = |node: Node| async move {
             node.check_no_rollback()?;
             node.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())
@@ -328,7 +335,7 @@ impl RaftNetworkV2<SimTypes> for Client {
         let response: SnapshotResponse<SimTypes> =
             self.call(&option, Duration::ZERO, serve).await.map_err(StreamingError::from)?;
         if response.vote.leader_id == vote.leader_id {
-            self.sender.disks.record(self.to, DiskState { vote: Some(vote.leader_id), last });
+            self.sender.known_disk_states.record(self.target_id, DiskState { vote: Some(vote.leader_id), last_log_id });
         }
         Ok(response)
     }

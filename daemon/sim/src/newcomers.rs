@@ -12,13 +12,13 @@ const RESPONSES_MAX: usize = 3;
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Repeats reads from this node until it has answered.
-pub(crate) async fn read(cluster: Cluster, node: u64) {
+pub(crate) async fn read_until_served(cluster: Cluster, node: u64) {
     let (until, mut responses) = (now() + READ_TIMEOUT, 0);
     while responses < RESPONSES_MAX && now() < until && !cluster.oracle.is_violated() {
         sleep(READ_INTERVAL).await;
         let Some(running) = cluster.node(node) else { continue };
-        if running.machine.has_joined() || cluster.mutant == Mutant::AnswersAtOnce {
-            let Ok((applied, _)) = running.machine.digest() else { continue };
+        if running.state_machine.has_joined() || cluster.mutant == Mutant::AnswersAtOnce {
+            let Ok((applied, _)) = running.state_machine.digest() else { continue };
             cluster.oracle.record(Event::Answered { node, applied });
             responses += 1;
         }

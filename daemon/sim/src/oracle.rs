@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// The number of events at the end of a report.
-const TAIL: usize = 60;
+const LAST_EVENTS_MAX: usize = 60;
 
 /// A violated property.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,9 +18,9 @@ pub struct Violation {
     /// The name of the invariant, or `liveness`.
     pub invariant: &'static str,
     /// The description of the violation.
-    pub what: String,
+    pub description: String,
     /// Simulated time since the start.
-    pub at: Duration,
+    pub time_since_start: Duration,
 }
 
 /// The result of a run.
@@ -29,31 +29,31 @@ pub struct Report {
     /// The seed of the run.
     pub seed: u64,
     /// A hash of all events in order. It is the same for identical runs.
-    pub hash: u64,
+    pub events_hash: u64,
     /// The number of events.
-    pub events: u64,
+    pub event_count: u64,
     /// The number of acknowledged writes.
-    pub writes: u64,
+    pub acked_writes: u64,
     /// The number of answered reads.
     pub reads: u64,
     /// The number of times that a client got the lock.
-    pub locks: u64,
+    pub acquired_locks: u64,
     /// The number of writes that a token authorized.
-    pub tokens: u64,
+    pub writes_with_token: u64,
     /// The number of terms with a leader.
-    pub leaders: u64,
+    pub terms_with_leader: u64,
     /// The violation that ended the run, if there was one.
     pub violation: Option<Violation>,
     /// The last events as text.
-    pub tail: Vec<String>,
+    pub last_events: Vec<String>,
 }
 
 struct Inner {
     invariants: Vec<Box<dyn Invariant>>,
-    began: SimInstant,
+    started_at: SimInstant,
     hasher: DefaultHasher,
     report: Report,
-    tail: VecDeque<String>,
+    last_events: VecDeque<String>,
 }
 
 /// Records events. Cloned handles refer to the same record.
@@ -66,22 +66,22 @@ impl Oracle {
     pub(crate) fn new(seed: u64) -> Oracle {
         let report = Report {
             seed,
-            hash: 0,
-            events: 0,
-            writes: 0,
+            events_hash: 0,
+            event_count: 0,
+            acked_writes: 0,
             reads: 0,
-            locks: 0,
-            tokens: 0,
-            leaders: 0,
+            acquired_locks: 0,
+            writes_with_token: 0,
+            terms_with_leader: 0,
             violation: None,
-            tail: Vec::new(),
+            last_events: Vec::new(),
         };
         let inner = Inner {
             invariants: invariants::all(),
-            began: now(),
+            started_at: now(),
             hasher: DefaultHasher::new(),
             report,
-            tail: VecDeque::new(),
+            last_events: VecDeque::new(),
         };
         Oracle { inner: Arc::new(Mutex::new(inner)) }
     }
@@ -94,28 +94,31 @@ impl Oracle {
     pub(crate) fn record(&self, event: Event) {
         let mut inner = self.lock();
         let inner = &mut *inner;
-        let at = now() - inner.began;
-        let text = format!("{:>9.4} {event:?}", at.as_secs_f64());
+        let time_since_start = now() - inner.started_at;
+        let text = format!("{:>9.4} {event:?}", time_since_start.as_secs_f64());
         text.hash(&mut inner.hasher);
-        inner.report.events += 1;
+        inner.report.event_count += 1;
         match &event {
-            Event::WriteAcknowledged { .. } => inner.report.writes += 1,
+            Event::WriteAcknowledged { .. } => inner.report.acked_writes += 1,
             Event::ReadEnded { .. } => inner.report.reads += 1,
-            Event::LockTaken { .. } => inner.report.locks += 1,
-            Event::TokenAccepted { .. } => inner.report.tokens += 1,
-            Event::Leads { .. } => inner.report.leaders += 1,
+            Event::LockTaken { .. } => inner.report.acquired_locks += 1,
+            Event::TokenAccepted { .. } => inner.report.writes_with_token += 1,
+            Event::Leads { .. } => inner.report.terms_with_leader += 1,
             _ => {}
         }
         if inner.report.violation.is_none() {
-            inner.tail.push_back(text);
-            if inner.tail.len() > TAIL {
-                inner.tail.pop_front();
+            inner.last_events.push_back(text);
+            if inner.last_events.len() > LAST_EVENTS_MAX {
+                inner.last_events.pop_front();
             }
             inner.report.violation = match &event {
-                Event::Stuck(what) => Some(("liveness", (*what).to_owned())),
-                event => inner.invariants.iter_mut().find_map(|i| i.check(event).err().map(|what| (i.name(), what))),
+                Event::Stuck(description) => Some(("liveness", (*description).to_owned())),
+                event => inner
+                    .invariants
+                    .iter_mut()
+                    .find_map(|i| i.check(event).err().map(|description| (i.name(), description))),
             }
-            .map(|(invariant, what)| Violation { invariant, what, at });
+            .map(|(invariant, description)| Violation { invariant, description, time_since_start });
         }
     }
 
@@ -127,8 +130,8 @@ impl Oracle {
     pub(crate) fn report(&self) -> Report {
         let inner = self.lock();
         let mut report = inner.report.clone();
-        report.hash = inner.hasher.finish();
-        report.tail = inner.tail.iter().cloned().collect();
+        report.events_hash = inner.hasher.finish();
+        report.last_events = inner.last_events.iter().cloned().collect();
         report
     }
 }

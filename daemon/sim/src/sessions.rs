@@ -3,7 +3,7 @@
 use crate::machine::{Machine, Raft};
 use crate::network::Network;
 use crate::types::sleep;
-use konsul_replication::raft_types::Proposal;
+use konsul_replication::raft_types::EncodedCommand;
 use konsul_state::{ExpireSessions, Proposal as _};
 use openraft::ServerState;
 use openraft_rt::{AsyncRuntime, WatchReceiver};
@@ -11,7 +11,7 @@ use openraft_rt_sim::SimRuntime;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const BATCH_MAX: usize = 16;
+const SESSIONS_PER_BATCH_MAX: usize = 16;
 /// A command that is not committed within this time is proposed again.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -19,13 +19,13 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn run_expiry(network: Network, (id, life): (u64, u64), raft: Raft, machine: Machine) {
     while network.is_running(id, life) {
         sleep(POLL_INTERVAL).await;
-        let Ok(expired) = machine.expired_sessions(leading_term(&raft), BATCH_MAX) else { return };
+        let Ok(expired) = machine.expired_sessions(leading_term(&raft), SESSIONS_PER_BATCH_MAX) else { return };
         if expired.is_empty() {
             continue;
         }
         let mut command = Vec::new();
         ExpireSessions(&expired).encode(&mut command);
-        let write = raft.client_write(Proposal(machine.entry(&command)));
+        let write = raft.client_write(EncodedCommand(machine.timestamped_entry(&command)));
         drop(SimRuntime::timeout(WRITE_TIMEOUT, write).await);
     }
 }

@@ -11,9 +11,9 @@ use rand::rngs::StdRng;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A new leader has committed a write after this time and [`FLUSHES`] flushes.
+/// A new leader has committed a write after this time and [`FLUSHES_PER_ELECTION`] flushes.
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
-const FLUSHES: u32 = 10;
+const FLUSHES_PER_ELECTION: u32 = 10;
 /// How often the lease of a leader is checked before it is replaced.
 const LEASE_CHECKS: u32 = 100;
 
@@ -37,7 +37,7 @@ pub(crate) async fn replace_leader(cluster: &Cluster, rng: &mut StdRng, transfer
         }
     }
     sleep(ELECTION_TIMEOUT).await;
-    let Some(leader) = writing_leader(cluster, None, ELECTION_TIMEOUT).await else {
+    let Some(leader) = wait_for_writing_leader(cluster, None, ELECTION_TIMEOUT).await else {
         return stuck("a leader is elected");
     };
     let flush = slow_down(cluster, rng, &[360, 1_000, 2_860]);
@@ -55,13 +55,20 @@ pub(crate) async fn replace_leader(cluster: &Cluster, rng: &mut StdRng, transfer
     } else {
         cluster.kill(leader.id).await;
     }
-    if writing_leader(cluster, Some(leader.id), ELECTION_TIMEOUT + flush * FLUSHES).await.is_none() {
+    if wait_for_writing_leader(cluster, Some(leader.id), ELECTION_TIMEOUT + flush * FLUSHES_PER_ELECTION)
+        .await
+        .is_none()
+    {
         stuck("a leader is replaced on slow disks");
     }
 }
 
 /// Waits until a node other than `not` has committed a write as the leader.
-pub(crate) async fn writing_leader(cluster: &Cluster, not: Option<u64>, limit: Duration) -> Option<RunningNode> {
+pub(crate) async fn wait_for_writing_leader(
+    cluster: &Cluster,
+    not: Option<u64>,
+    limit: Duration,
+) -> Option<RunningNode> {
     let until = now() + limit;
     while now() < until {
         for node in cluster.running().into_iter().filter(|node| node.leads() && Some(node.id) != not) {

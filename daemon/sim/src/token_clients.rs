@@ -5,11 +5,12 @@ use crate::clients::Clients;
 use crate::cluster::RunningNode;
 use crate::event::Event;
 use crate::lockers::{has_stopped, propose, propose_encoded};
-use crate::machine::ANONYMOUS_KEY;
+use crate::machine::ANONYMOUS_WRITE_KEY;
 use crate::mutant::Mutant;
 use crate::types::{now, sleep};
 use konsul_state::{
-    AclChecked, AclMode, AclToken, AclWrite, Command, KvWrite, Level, MANAGEMENT, Outcome, Proposal as _, Resource,
+    AclChecked, AclMode, AclToken, AclWrite, Command, KvWrite, Level, MANAGEMENT_POLICY_ID, Outcome, Proposal as _,
+    Resource,
 };
 use openraft_rt_sim::SimInstant;
 use rand::rngs::StdRng;
@@ -19,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 const STEP_DELAY: Duration = Duration::from_millis(20);
-const USERS: usize = 3;
+const TOKEN_CLIENT_COUNT: usize = 3;
 
 /// The number of the token that is in use. Its accessor and its secret are derived from the number.
 type CurrentToken = Arc<Mutex<Option<u64>>>;
@@ -38,10 +39,10 @@ fn accessor(token: u64) -> [u8; 16] {
 
 /// Creates and deletes tokens until the clients are stopped.
 pub(crate) async fn run(clients: Clients, seed: u64) {
-    clients.left.fetch_add(1, Ordering::SeqCst);
+    clients.running_count.fetch_add(1, Ordering::SeqCst);
     let mut rng = StdRng::seed_from_u64(seed);
     let (current, uses): (CurrentToken, Arc<AtomicU64>) = Default::default();
-    for _ in 0..USERS {
+    for _ in 0..TOKEN_CLIENT_COUNT {
         crate::types::spawn(use_tokens(clients.clone(), Arc::clone(&current), Arc::clone(&uses), rng.random()));
     }
     crate::types::spawn(write_anonymously(clients.clone(), rng.random()));
@@ -56,8 +57,8 @@ pub(crate) async fn run(clients: Clients, seed: u64) {
         token += 1;
         let row = AclToken {
             accessor: accessor(token),
-            secret: secret(token),
-            policies: vec![MANAGEMENT],
+            secret_hash: secret(token),
+            policies: vec![MANAGEMENT_POLICY_ID],
             ..AclToken::default()
         };
         if propose(&clients, &Command::Acl(AclWrite::Token(row))).await.is_none() {
@@ -82,12 +83,12 @@ pub(crate) async fn run(clients: Clients, seed: u64) {
             is_on = false;
         }
     }
-    clients.left.fetch_sub(1, Ordering::SeqCst);
+    clients.running_count.fetch_sub(1, Ordering::SeqCst);
 }
 
 /// Uses the newest token all the time, even after its deletion.
 async fn use_tokens(clients: Clients, current: CurrentToken, uses: Arc<AtomicU64>, seed: u64) {
-    clients.left.fetch_add(1, Ordering::SeqCst);
+    clients.running_count.fetch_add(1, Ordering::SeqCst);
     let mut rng = StdRng::seed_from_u64(seed);
     while !has_stopped(&clients) {
         sleep(Duration::from_millis(rng.random_range(1..60))).await;
@@ -96,42 +97,43 @@ async fn use_tokens(clients: Clients, current: CurrentToken, uses: Arc<AtomicU64
         let (Some(token), false) = (token, nodes.is_empty()) else { continue };
         let number = uses.fetch_add(1, Ordering::SeqCst);
         clients.cluster.oracle.record(Event::TokenShown { token, number });
-        let is_done = write(&clients, &nodes[rng.random_range(0..nodes.len())], token).await;
+        let is_done = write_with_token(&clients, &nodes[rng.random_range(0..nodes.len())], token).await;
         if is_done {
             clients.cluster.oracle.record(Event::TokenAccepted { token, number });
         }
     }
-    clients.left.fetch_sub(1, Ordering::SeqCst);
+    clients.running_count.fetch_sub(1, Ordering::SeqCst);
 }
 
 /// Writes without a token, on nodes that believe access control to be off.
 async fn write_anonymously(clients: Clients, seed: u64) {
-    clients.left.fetch_add(1, Ordering::SeqCst);
+    clients.running_count.fetch_add(1, Ordering::SeqCst);
     let mut rng = StdRng::seed_from_u64(seed);
     while !has_stopped(&clients) {
         sleep(Duration::from_millis(rng.random_range(1..20))).await;
         let nodes = clients.cluster.running();
-        let Some(view) = nodes.get(rng.random_range(0..nodes.len().max(1))).and_then(|node| node.machine.view().ok())
+        let Some(view) =
+            nodes.get(rng.random_range(0..nodes.len().max(1))).and_then(|node| node.state_machine.view().ok())
         else {
             continue;
         };
         let (Ok(AclMode::Off), Ok(known_revocation)) = (view.acl_mode(), view.revocation_index()) else { continue };
         drop(view);
-        let set = KvWrite::Set { key: ANONYMOUS_KEY, value: b"", flags: rng.random() };
+        let set = KvWrite::Set { key: ANONYMOUS_WRITE_KEY, value: b"", flags: rng.random() };
         let mut command = Vec::new();
         if clients.cluster.mutant == Mutant::TrustsOff {
             Command::Kv(set).encode(&mut command);
         } else {
-            AclChecked { known_revocation, by: None, proposal: &set }.encode(&mut command);
+            AclChecked { known_revocation, attribution: None, proposal: &set }.encode(&mut command);
         }
         propose_encoded(&clients, &command).await;
     }
-    clients.left.fetch_sub(1, Ordering::SeqCst);
+    clients.running_count.fetch_sub(1, Ordering::SeqCst);
 }
 
 /// Writes as konsuld does: the command carries the index up to which the node knew the permissions.
-async fn write(clients: &Clients, node: &RunningNode, token: u64) -> bool {
-    let Ok(view) = node.machine.view() else { return false };
+async fn write_with_token(clients: &Clients, node: &RunningNode, token: u64) -> bool {
+    let Ok(view) = node.state_machine.view() else { return false };
     let holder = view.acl_resolve(Some(&secret(token)), "dc1").ok().flatten();
     if !holder.is_some_and(|holder| holder.permissions.allows(Resource::Key, b"guarded", Level::Write)) {
         return false;
@@ -143,7 +145,7 @@ async fn write(clients: &Clients, node: &RunningNode, token: u64) -> bool {
     if clients.cluster.mutant == Mutant::JudgesOnce {
         Command::Kv(set).encode(&mut command);
     } else {
-        AclChecked { known_revocation, by: None, proposal: &set }.encode(&mut command);
+        AclChecked { known_revocation, attribution: None, proposal: &set }.encode(&mut command);
     }
     propose_encoded(clients, &command).await == Some(Outcome::Written(true))
 }

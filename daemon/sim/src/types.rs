@@ -1,6 +1,6 @@
 //! openraft's types with simulated time.
 
-use konsul_replication::raft_types::{LongTimeouts, NodeInfo, Proposal};
+use konsul_replication::raft_types::{EncodedCommand, LongTimeoutRuntime, NodeInfo};
 use konsul_state::Outcome;
 use openraft_rt::{AsyncRuntime, Instant};
 use openraft_rt_sim::{SimInstant, SimRuntime};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 openraft::declare_raft_types!(
     /// Openraft's types as in konsuld, but with another runtime.
-    pub SimTypes: D = Proposal, R = Outcome, Node = NodeInfo, AsyncRuntime = LongTimeouts<SimRuntime>
+    pub SimTypes: D = EncodedCommand, R = Outcome, Node = NodeInfo, AsyncRuntime = LongTimeoutRuntime<SimRuntime>
 );
 
 pub(crate) type LogId = openraft::alias::LogIdOf<SimTypes>;

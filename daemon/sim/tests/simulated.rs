@@ -8,7 +8,7 @@ use std::time::Duration;
 const SEEDS: u64 = 12;
 
 fn simulated(seed: u64, mutant: Mutant) -> Report {
-    run(seed, Options { time: Duration::from_secs(20), faults: Faults::All, mutant }).unwrap()
+    run(seed, Options { fault_duration: Duration::from_secs(20), faults: Faults::All, mutant }).unwrap()
 }
 
 /// Returns the first invariant that a mutant violates, from the first seed with a violation.
@@ -37,12 +37,12 @@ fn the_invariants_hold_under_all_faults() {
             report.violation.is_none(),
             "seed {seed}: {:?}\n{}\nagain: konsul-sim --seed {seed} --count 1 --seconds 20 --show",
             report.violation,
-            report.tail.join("\n")
+            report.last_events.join("\n")
         );
-        writes += report.writes;
-        locks += report.locks;
-        tokens += report.tokens;
-        leaders += report.leaders;
+        writes += report.acked_writes;
+        locks += report.acquired_locks;
+        tokens += report.writes_with_token;
+        leaders += report.terms_with_leader;
     }
     println!("{SEEDS} runs: {writes} writes, {locks} locks, {tokens} uses of tokens, {leaders} leaders");
     assert!(tokens > 50 * SEEDS, "{tokens} uses of tokens: too little happened");
@@ -51,14 +51,14 @@ fn the_invariants_hold_under_all_faults() {
 }
 
 fn on_slow_disks(seed: u64, faults: Faults, mutant: Mutant) -> Report {
-    run(seed, Options { time: Duration::from_secs(30), faults, mutant }).unwrap()
+    run(seed, Options { fault_duration: Duration::from_secs(30), faults, mutant }).unwrap()
 }
 
 #[test]
 fn a_cluster_on_slow_disks_keeps_its_leader_and_replaces_it_in_time() {
     for seed in 1..=SEEDS / 3 {
         let report = on_slow_disks(seed, Faults::SlowDisks, Mutant::None);
-        assert!(report.violation.is_none(), "seed {seed}: {:?}\n{}", report.violation, report.tail.join("\n"));
+        assert!(report.violation.is_none(), "seed {seed}: {:?}\n{}", report.violation, report.last_events.join("\n"));
     }
 }
 
@@ -66,7 +66,7 @@ fn a_cluster_on_slow_disks_keeps_its_leader_and_replaces_it_in_time() {
 fn the_invariants_hold_under_all_faults_on_slow_disks() {
     for seed in 1..=SEEDS / 3 {
         let report = on_slow_disks(seed, Faults::AllOnSlowDisks, Mutant::None);
-        assert!(report.violation.is_none(), "seed {seed}: {:?}\n{}", report.violation, report.tail.join("\n"));
+        assert!(report.violation.is_none(), "seed {seed}: {:?}\n{}", report.violation, report.last_events.join("\n"));
     }
 }
 
@@ -77,12 +77,12 @@ fn a_node_that_takes_a_slow_disk_for_a_failure_is_caught() {
         (Mutant::HeartbeatsWait, "a leader keeps its lease on slow disks"),
     ] {
         let found = (1..=SEEDS).find_map(|seed| on_slow_disks(seed, Faults::SlowDisks, mutant).violation);
-        assert_eq!(found.map(|violation| violation.what).as_deref(), Some(expected), "{mutant:?}");
+        assert_eq!(found.map(|violation| violation.description).as_deref(), Some(expected), "{mutant:?}");
     }
 }
 
 fn at_distance(seed: u64, faults: Faults, mutant: Mutant) -> Report {
-    run(seed, Options { time: Duration::from_secs(40), faults, mutant }).unwrap()
+    run(seed, Options { fault_duration: Duration::from_secs(40), faults, mutant }).unwrap()
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn distant_voters_keep_their_leader_and_late_responses_do_not_weaken_the_lease()
                 report.violation.is_none(),
                 "{faults:?} {seed}: {:?}\n{}",
                 report.violation,
-                report.tail.join("\n")
+                report.last_events.join("\n")
             );
         }
     }
@@ -106,14 +106,18 @@ fn distant_voters_keep_their_leader_and_late_responses_do_not_weaken_the_lease()
 fn a_leader_that_takes_distance_for_a_failure_is_caught() {
     for mutant in [Mutant::DropsLateHeartbeats, Mutant::SilentWithoutLease] {
         let found = (1..=SEEDS).find_map(|seed| at_distance(seed, Faults::Distance, mutant).violation);
-        assert_eq!(found.map(|violation| violation.what).as_deref(), Some("a distant leader stays"), "{mutant:?}");
+        assert_eq!(
+            found.map(|violation| violation.description).as_deref(),
+            Some("a distant leader stays"),
+            "{mutant:?}"
+        );
     }
 }
 
 #[test]
 fn runs_with_the_same_seed_are_identical() {
     assert_eq!(simulated(7, Mutant::None), simulated(7, Mutant::None));
-    assert_ne!(simulated(7, Mutant::None).hash, simulated(8, Mutant::None).hash);
+    assert_ne!(simulated(7, Mutant::None).events_hash, simulated(8, Mutant::None).events_hash);
 }
 
 #[test]
@@ -144,7 +148,9 @@ fn a_leader_that_reads_without_confirming_leadership_is_caught() {
 #[test]
 fn a_leader_that_renews_sessions_without_confirming_leadership_is_caught() {
     let lonely = |mutant, seed| {
-        run(seed, Options { time: Duration::from_secs(12), faults: Faults::LonelyLeaders, mutant }).unwrap().violation
+        run(seed, Options { fault_duration: Duration::from_secs(12), faults: Faults::LonelyLeaders, mutant })
+            .unwrap()
+            .violation
     };
     let found = (1..=SEEDS).find_map(|seed| lonely(Mutant::RenewsUnasked, seed));
     assert_eq!(found.map(|violation| violation.invariant), Some("one_holder"));

@@ -5,7 +5,7 @@ use super::issuers::Issuers;
 use super::refusals::{MissingPermission, Refusal, Refusals};
 use crate::clock::Clock;
 use konsul_api::sync::lock;
-use konsul_state::{ANONYMOUS, AclMode, Index, Permissions, ResolvedToken, StateError, View};
+use konsul_state::{ANONYMOUS_ACCESSOR, AclMode, Index, Permissions, ResolvedToken, StateError, View};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -154,7 +154,9 @@ impl Access {
         let of_role =
             if who == Principal::Dns { view.acl_role_permissions(DNS_ROLE, &self.0.datacenter)? } else { None };
         let holder = match of_role {
-            Some(permissions) => Some(Arc::new(ResolvedToken { accessor: ANONYMOUS, permissions, expires_ms: 0 })),
+            Some(permissions) => {
+                Some(Arc::new(ResolvedToken { accessor: ANONYMOUS_ACCESSOR, permissions, expires_ms: 0 }))
+            }
             None => view.acl_resolve(secret, &self.0.datacenter)?.map(Arc::new),
         };
         let mut known = known();

@@ -66,14 +66,14 @@ impl Guard {
         }
         let rule = |rule: &AgentRule| {
             // A newer server may have more kinds of resources, which nothing here needs, and more levels, which must not allow anything.
-            let resource = Resource::from_word(&rule.resource)?;
-            let level = Level::from_word(&rule.level).unwrap_or(Level::Deny);
+            let resource = Resource::from_keyword(&rule.resource)?;
+            let level = Level::from_keyword(&rule.level).unwrap_or(Level::Deny);
             Some(Rule { resource, name: rule.name.clone(), is_prefix: rule.is_prefix, level })
         };
         let rules: Vec<Rule> = permissions.rules.iter().filter_map(rule).collect();
         let holder = ResolvedToken {
             accessor: Uuid::try_parse(&permissions.accessor).unwrap_or_default().into_bytes(),
-            permissions: Permissions::of(&rules).with_list_level(permissions.lists_apart),
+            permissions: Permissions::from_rules(&rules).with_list_level(permissions.lists_apart),
             expires_ms: permissions.expires_ms,
         };
         Guard::of(Arc::new(holder), Index::ZERO, None)
@@ -95,10 +95,10 @@ impl Guard {
             return AgentPermissions { open: true, ..AgentPermissions::default() };
         };
         let rule = |rule: Rule| AgentRule {
-            resource: rule.resource.word().to_owned(),
+            resource: rule.resource.keyword().to_owned(),
             name: rule.name,
             is_prefix: rule.is_prefix,
-            level: rule.level.word().to_owned(),
+            level: rule.level.keyword().to_owned(),
         };
         AgentPermissions {
             // Hosts of version 0.2.0 would refuse the requests otherwise.
@@ -180,14 +180,16 @@ impl Guard {
     /// Returns whether a list of keys with this prefix can contain anything that the client may see.
     pub fn may_list(&self, prefix: &[u8]) -> bool {
         let Some(Enforcement { holder, watch: None, .. }) = &self.0 else { return true };
-        holder.permissions.may_read_below(Resource::Key, prefix)
+        holder.permissions.may_read_any_under(Resource::Key, prefix)
     }
 
     /// Returns how much of such a resource the client may see.
     pub fn visibility(&self, resource: Resource) -> Visibility {
         let Some(Enforcement { holder, watch: None, .. }) = &self.0 else { return Visibility::Everything };
-        match (holder.permissions.allows_reading_tree(resource, b""), holder.permissions.may_read_below(resource, b""))
-        {
+        match (
+            holder.permissions.allows_reading_tree(resource, b""),
+            holder.permissions.may_read_any_under(resource, b""),
+        ) {
             (true, _) => Visibility::Everything,
             (false, true) => Visibility::Part,
             (false, false) => Visibility::Nothing,
@@ -302,7 +304,7 @@ mod tests {
     #[test]
     fn an_agent_authorizes_like_a_server() {
         let rules = r#"key_prefix "app/" { policy = "list" } service "Web" { policy = "write" } operator = "deny""#;
-        let permissions = Permissions::of(&Rule::parse(rules).unwrap()).with_list_level(true);
+        let permissions = Permissions::from_rules(&Rule::parse(rules).unwrap()).with_list_level(true);
         let holder = Arc::new(ResolvedToken { accessor: [7; 16], permissions, expires_ms: 9 });
         let described = Guard::of(Arc::clone(&holder), Index::new(3), None).agent_permissions();
         assert_eq!(described.accessor, "07070707-0707-0707-0707-070707070707");

@@ -181,7 +181,7 @@ async fn key_set(url: &str, authorities: &[CertificateDer<'static>]) -> Result<P
 }
 
 async fn get(url: &str, authorities: &[CertificateDer<'static>]) -> Result<Vec<u8>, KeysError> {
-    let trust = if authorities.is_empty() { ServerTrust::System } else { ServerTrust::Cas(authorities.to_vec()) };
+    let trust = if authorities.is_empty() { ServerTrust::System } else { ServerTrust::GivenCas(authorities.to_vec()) };
     let reply = tokio::time::timeout(FETCH_TIMEOUT, fetch::send(Request::get(url), trust, BYTES_MAX)).await;
     let reply = reply.map_err(|_elapsed| KeysError::Timeout { url: url.to_owned() })?;
     let reply = reply.map_err(|source| KeysError::Fetch { url: url.to_owned(), source })?;

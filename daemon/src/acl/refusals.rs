@@ -69,7 +69,7 @@ impl fmt::Display for MissingPermission {
         if self.is_token() {
             return f.write_str(name);
         }
-        write!(f, "{}{}:{}", resource.word(), if *is_prefix { "_prefix" } else { "" }, level.word())?;
+        write!(f, "{}{}:{}", resource.keyword(), if *is_prefix { "_prefix" } else { "" }, level.keyword())?;
         if name.is_empty() { Ok(()) } else { write!(f, " {name}") }
     }
 }
@@ -157,15 +157,15 @@ impl Refusals {
     }
 
     /// Returns all refusals as clients see them.
-    pub fn to_api(&self) -> Vec<konsul_api::acl::Refusal> {
-        let listed = |(Refusal { accessor, from, missing }, times, last_ms)| konsul_api::acl::Refusal {
+    pub fn to_api(&self) -> Vec<konsul_api::acl::PermissionDenial> {
+        let listed = |(Refusal { accessor, from, missing }, times, last_ms)| konsul_api::acl::PermissionDenial {
             accessor: if accessor == [0; 16] { String::new() } else { Uuid::from_bytes(accessor).to_string() },
             from: from.map(|from| from.to_canonical().to_string()).unwrap_or_default(),
             missing: missing.to_string(),
-            resource: if missing.is_token() { String::new() } else { missing.resource.word().to_owned() },
+            resource: if missing.is_token() { String::new() } else { missing.resource.keyword().to_owned() },
             name: missing.name.into(),
             prefix: missing.is_prefix,
-            access: missing.level.word().to_owned(),
+            access: missing.level.keyword().to_owned(),
             times,
             last: rfc3339(last_ms),
         };
@@ -173,9 +173,9 @@ impl Refusals {
     }
 
     /// Records what an agent has refused. `from`: its address.
-    pub fn merge(&self, list: &[konsul_api::acl::Refusal], from: Option<IpAddr>, now_ms: u64) {
+    pub fn merge(&self, list: &[konsul_api::acl::PermissionDenial], from: Option<IpAddr>, now_ms: u64) {
         for refusal in list {
-            let kind = Resource::from_word(&refusal.resource).zip(Level::from_word(&refusal.access));
+            let kind = Resource::from_keyword(&refusal.resource).zip(Level::from_keyword(&refusal.access));
             // A newer host may know more kinds.
             let Some((resource, level)) = kind else { continue };
             let missing = MissingPermission::of(resource, refusal.name.as_bytes(), refusal.prefix, level);
@@ -187,7 +187,7 @@ impl Refusals {
     }
 
     /// Removes all refusals, and returns them.
-    pub fn take(&self) -> Vec<konsul_api::acl::Refusal> {
+    pub fn take(&self) -> Vec<konsul_api::acl::PermissionDenial> {
         let taken = std::mem::take(&mut *self.table());
         Refusals { table: Arc::new(Mutex::new(taken)), ..Refusals::default() }.to_api()
     }

@@ -6,8 +6,8 @@ use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use konsul_state::{
-    ANONYMOUS, AclMode, AclToken, AclWrite, EnableAcl, Encode, NotApplied, Outcome, Proposal, StateError, Store, View,
-    Writer,
+    ANONYMOUS_ACCESSOR, AclMode, AclToken, AclWrite, EnableAcl, Encode, NotApplied, Outcome, Proposal, StateError,
+    Store, View, Writer,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -35,10 +35,11 @@ impl AccessPlan {
             return Ok(AccessPlan::Keep);
         }
         let mut missing = 0;
-        for token in archive.acl_tokens()?.into_iter().map(|row| row.value).filter(|token| token.accessor != ANONYMOUS)
+        for token in
+            archive.acl_tokens()?.into_iter().map(|row| row.value).filter(|token| token.accessor != ANONYMOUS_ACCESSOR)
         {
             let known = here.acl_token(&token.accessor)?;
-            missing += u64::from(known.is_none_or(|known| known.value.secret != token.secret));
+            missing += u64::from(known.is_none_or(|known| known.value.secret_hash != token.secret_hash));
         }
         Ok(match (has_access_control(here)?, missing) {
             (false, tokens) => AccessPlan::Restore { mode, tokens },
@@ -49,7 +50,7 @@ impl AccessPlan {
 }
 
 fn has_access_control(view: &View) -> Result<bool, StateError> {
-    Ok(view.acl_mode()? != AclMode::Off || view.acl_bootstrapped()?.is_some())
+    Ok(view.acl_mode()? != AclMode::Off || view.acl_bootstrap_index()?.is_some())
 }
 
 /// An encoded change, which no longer borrows from a view.
@@ -94,27 +95,27 @@ fn steps(archive: &View) -> Result<[Vec<Change>; 3], StateError> {
     let (mut rules, mut holders, mut begin) = (Vec::new(), Vec::new(), Vec::new());
     rules.extend(archive.acl_policies()?.into_iter().map(|row| Change::of(&AclWrite::Policy(row.value))));
     rules.extend(archive.acl_roles()?.into_iter().map(|row| Change::of(&AclWrite::Role(row.value))));
-    rules.extend(archive.acl_methods()?.into_iter().map(|row| Change::of(&AclWrite::Method(row.value))));
-    holders.extend(archive.acl_bindings()?.into_iter().map(|row| Change::of(&AclWrite::Binding(row.value))));
+    rules.extend(archive.acl_methods()?.into_iter().map(|row| Change::of(&AclWrite::AuthMethod(row.value))));
+    holders.extend(archive.acl_bindings()?.into_iter().map(|row| Change::of(&AclWrite::BindingRule(row.value))));
     let mut anonymous = AclToken {
-        accessor: ANONYMOUS,
-        secret: Sha256::digest(ANONYMOUS_SECRET).into(),
+        accessor: ANONYMOUS_ACCESSOR,
+        secret_hash: Sha256::digest(ANONYMOUS_SECRET).into(),
         description: "Anonymous Token",
         ..AclToken::default()
     };
     for token in archive.acl_tokens()?.into_iter().map(|row| row.value) {
-        if token.accessor == ANONYMOUS {
+        if token.accessor == ANONYMOUS_ACCESSOR {
             anonymous = token;
         } else {
             // The key that could open the sealed copy of the secret is lost with the old cluster's CA.
-            holders.push(Change::of(&AclWrite::Token(AclToken { sealed: &[], ..token })));
+            holders.push(Change::of(&AclWrite::Token(AclToken { sealed_secret: &[], ..token })));
         }
     }
     if archive.is_local_admin_only()? {
-        holders.push(Change::of(&AclWrite::HostsOnly(true)));
+        holders.push(Change::of(&AclWrite::LocalAdminOnly(true)));
     }
-    if archive.acl_key_list()? {
-        holders.push(Change::of(&AclWrite::KeyList(true)));
+    if archive.acl_needs_list_level()? {
+        holders.push(Change::of(&AclWrite::RequireListLevel(true)));
     }
     // This is the last step, and a single log entry: after it, no client can create the first token by bootstrapping.
     begin.push(Change::of(&EnableAcl { mode: archive.acl_mode()?, token: anonymous }));

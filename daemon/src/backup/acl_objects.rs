@@ -45,7 +45,7 @@ fn compare<'a>(archive: &'a View, here: &View, now_ms: u64) -> Result<Vec<Compar
         all.push(ComparedObject {
             difference: difference(format!("policy:{}", policy.name), policy.description, known.is_none()),
             is_same: known.is_some_and(|known| known.value == policy),
-            is_name_in_use: here.acl_policy_named(policy.name)?.is_some_and(|id| id != policy.id),
+            is_name_in_use: here.acl_policy_id_by_name(policy.name)?.is_some_and(|id| id != policy.id),
             write: AclWrite::Policy(policy),
         });
     }
@@ -54,22 +54,22 @@ fn compare<'a>(archive: &'a View, here: &View, now_ms: u64) -> Result<Vec<Compar
         all.push(ComparedObject {
             difference: difference(format!("role:{}", role.name), role.description, known.is_none()),
             is_same: known.is_some_and(|known| known.value == role),
-            is_name_in_use: here.acl_role_named(role.name)?.is_some_and(|id| id != role.id),
+            is_name_in_use: here.acl_role_id_by_name(role.name)?.is_some_and(|id| id != role.id),
             write: AclWrite::Role(role),
         });
     }
     let is_of_other = archive.cluster_id()? != here.cluster_id()?;
-    let is_lasting = |token: &AclToken<'_>| token.method.is_empty() && !(1..=now_ms).contains(&token.expires_ms);
+    let is_lasting = |token: &AclToken<'_>| token.auth_method.is_empty() && !(1..=now_ms).contains(&token.expires_ms);
     for token in archive.acl_tokens()?.into_iter().map(|row| row.value).filter(is_lasting) {
         let known = here.acl_token(&token.accessor)?;
         let accessor = uuid::Uuid::from_bytes(token.accessor);
         // Only the cluster that has sealed the copy of the secret can open it.
-        let sealed = if is_of_other { &[] } else { token.sealed };
+        let sealed_secret = if is_of_other { &[] } else { token.sealed_secret };
         all.push(ComparedObject {
             difference: difference(format!("token:{accessor}"), token.description, known.is_none()),
-            is_same: known.is_some_and(|known| token == AclToken { sealed: token.sealed, ..known.value }),
+            is_same: known.is_some_and(|known| token == AclToken { sealed_secret: token.sealed_secret, ..known.value }),
             is_name_in_use: false,
-            write: AclWrite::Token(AclToken { sealed, ..token }),
+            write: AclWrite::Token(AclToken { sealed_secret, ..token }),
         });
     }
     Ok(all)

@@ -7,11 +7,11 @@
 use super::header::{Header, members, zero_log_id};
 use super::trailer;
 use crate::storage::position_of;
-use crate::storage::records::{Hashing, RecordReader, RecordWriter};
-use crate::storage::{Scratch, ScratchError};
+use crate::storage::records::{HashingWriter, RecordReader, RecordWriter};
+use crate::storage::{ScratchError, ScratchState};
 use konsul_api::archive::MAGIC;
 use konsul_api::number::to_u64;
-use konsul_state::{DecodeError, Digest, Digester, Loader, StateError, Store, Times, View};
+use konsul_state::{CommandTimes, DecodeError, Digest, Digester, Loader, StateError, Store, View};
 use sha2::{Digest as _, Sha256};
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
@@ -81,19 +81,19 @@ impl ArchiveError {
             ArchiveError::Header { .. } => ArchiveFault::Unsupported,
             ArchiveError::Read { .. } | ArchiveError::Scratch { .. } => ArchiveFault::Host,
             ArchiveError::Load { source } => match source {
-                StateError::UnknownTable { .. } | StateError::Format { .. } | StateError::Version { .. } => {
-                    ArchiveFault::Unsupported
-                }
-                StateError::Record { .. } | StateError::Order { .. } | StateError::Command { .. } => {
-                    ArchiveFault::Damaged
-                }
-                StateError::Begin { .. }
+                StateError::UnknownTable { .. }
+                | StateError::UnsupportedFormat { .. }
+                | StateError::ClusterVersionTooNew { .. } => ArchiveFault::Unsupported,
+                StateError::DamagedRecord { .. }
+                | StateError::RecordOutOfOrder { .. }
+                | StateError::DecodeCommand { .. } => ArchiveFault::Damaged,
+                StateError::BeginTxn { .. }
                 | StateError::OpenTable { .. }
-                | StateError::Table { .. }
+                | StateError::TableOperation { .. }
                 | StateError::Commit { .. }
                 | StateError::Damaged { .. }
                 | StateError::TooMuchToUndo
-                | StateError::NotEmpty { .. } => ArchiveFault::Host,
+                | StateError::TableNotEmpty { .. } => ArchiveFault::Host,
             },
         }
     }
@@ -119,7 +119,7 @@ pub struct NewArchive {
     /// SHA-256 of the whole archive.
     pub sha256: [u8; SUM_BYTES],
     /// The times at which the last command in the archive was accepted; zeros if the archive has none.
-    pub last_accepted: Times,
+    pub last_accepted: CommandTimes,
     pub datacenter: Option<String>,
     /// The content file, positioned at its beginning.
     pub content: File,
@@ -128,7 +128,7 @@ pub struct NewArchive {
 /// Creates an archive from one view of the state. `content` is an empty file that receives the content.
 pub fn create(view: &View, creator: Creator, content: File) -> Result<NewArchive, CreateError> {
     let (last, membership) = position_of(view)?;
-    let mut out = Hashing::new(BufWriter::with_capacity(CHUNK_BYTES, content));
+    let mut out = HashingWriter::new(BufWriter::with_capacity(CHUNK_BYTES, content));
     let mut stream = zstd::Encoder::new(&mut out, ZSTD_LEVEL)?;
     let (mut lines, mut digester) = (RecordWriter::default(), Digester::default());
     let (mut records, mut plain_bytes) = (0, 0);
@@ -162,11 +162,19 @@ pub fn create(view: &View, creator: Creator, content: File) -> Result<NewArchive
         digest: digester.finish(),
     };
     let (head, id) = head(&header.encode());
-    let mut whole = Hashing::new(io::sink());
+    let mut whole = HashingWriter::new(io::sink());
     whole.write_all(&head)?;
     let (_, sha256, _) = checksums(&mut content, whole)?;
     content.seek(SeekFrom::Start(0))?;
-    Ok(NewArchive { header, head, id, sha256, last_accepted: view.times()?, datacenter: creator.datacenter, content })
+    Ok(NewArchive {
+        header,
+        head,
+        id,
+        sha256,
+        last_accepted: view.last_command_times()?,
+        datacenter: creator.datacenter,
+        content,
+    })
 }
 
 /// Returns the bytes that precede the content, and their hash.
@@ -194,7 +202,7 @@ pub struct Archive {
     /// SHA-256 of the whole archive.
     pub sha256: [u8; SUM_BYTES],
     /// The times at which the last command in the archive was accepted; zeros if the archive has none.
-    pub last_accepted: Times,
+    pub last_accepted: CommandTimes,
     /// `None`: a version before 0.5.0 made the archive.
     pub datacenter: Option<String>,
     file: File,
@@ -204,7 +212,7 @@ pub struct Archive {
 /// A state restored for verification. Its directory is removed when this value is dropped.
 #[derive(Debug)]
 pub struct RestoredState {
-    scratch: Scratch,
+    scratch: ScratchState,
     pub digest: Digest,
 }
 
@@ -249,7 +257,7 @@ impl Archive {
         if len != text {
             return Err(damaged(format!("it has {len} bytes, but its header says {text}")));
         }
-        let mut whole = Hashing::new(io::sink());
+        let mut whole = HashingWriter::new(io::sink());
         [&head[..], &id].into_iter().try_for_each(|part| whole.write_all(part)).map_err(read)?;
         let (content_sha256, sha256, bytes) = checksums(&mut file, whole).map_err(read)?;
         if bytes != text || content_sha256 != header.content_sha256 {
@@ -272,7 +280,7 @@ impl Archive {
         if bytes > bytes_max {
             return Err(ArchiveError::TooLarge { bytes, max: bytes_max });
         }
-        let scratch = Scratch::create(scratch).map_err(|source| ArchiveError::Scratch { source })?;
+        let scratch = ScratchState::create(scratch).map_err(|source| ArchiveError::Scratch { source })?;
         self.load(scratch.store())?;
         let load = |source| ArchiveError::Load { source };
         let view = scratch.store().view().map_err(load)?;
@@ -284,7 +292,7 @@ impl Archive {
                 header.digest
             )));
         }
-        let applied = view.applied().map_err(load)?.get();
+        let applied = view.applied_index().map_err(load)?.get();
         if applied != header.last.index {
             return Err(damaged(format!(
                 "its restored state has index {applied}, but its header says {}",
@@ -322,27 +330,30 @@ impl Archive {
 }
 
 /// Reads the times at which the last command was accepted. They are in the first table of the content.
-fn read_last_accepted(mut file: &File, content_at: u64) -> io::Result<Times> {
+fn read_last_accepted(mut file: &File, content_at: u64) -> io::Result<CommandTimes> {
     file.seek(SeekFrom::Start(content_at))?;
     let content = zstd::Decoder::new(file)?.single_frame();
     let mut records = RecordReader::new(BufReader::new(content));
     let mut first_table = None;
     loop {
         let record = records.read()?;
-        if let Some(times) = record.times() {
+        if let Some(times) = record.last_command_times() {
             return Ok(times);
         }
         if *first_table.get_or_insert(record.table) != record.table {
-            return Ok(Times::default());
+            return Ok(CommandTimes::default());
         }
     }
 }
 
 /// Returns the SHA-256 of the rest of the file, that of the whole archive, and the length of the archive.
-fn checksums(file: &mut File, mut whole: Hashing<io::Sink>) -> io::Result<([u8; SUM_BYTES], [u8; SUM_BYTES], u64)> {
-    let mut content = Hashing::new(&mut whole);
+fn checksums(
+    file: &mut File,
+    mut whole: HashingWriter<io::Sink>,
+) -> io::Result<([u8; SUM_BYTES], [u8; SUM_BYTES], u64)> {
+    let mut content = HashingWriter::new(&mut whole);
     io::copy(&mut BufReader::with_capacity(CHUNK_BYTES, file), &mut content)?;
-    let content = content.sum();
+    let content = content.sha256();
     let (_, whole, bytes) = whole.into_parts();
     Ok((content, whole, bytes))
 }

@@ -122,7 +122,7 @@ impl CommandApplier<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::Scratch;
+    use crate::storage::ScratchState;
     use konsul_state::{
         Behavior, FormCluster, LockWrite, Node, Registration, Session, SessionWrite, VERSION_OF_SESSIONS,
     };
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn no_session_is_carried_forward_nor_a_key_that_ends_with_it() {
         let dir = tempfile::tempdir().unwrap();
-        let scratch = Scratch::create(dir.path()).unwrap();
+        let scratch = ScratchState::create(dir.path()).unwrap();
         let mut log = CommandApplier { store: scratch.store(), next: Index::new(1) };
         log.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS })).unwrap();
         let node = Node { name: "host", address: "10.0.0.1", ..Node::default() };
@@ -143,7 +143,14 @@ mod tests {
             let lock = LockWrite { acquire: true, key: key.as_bytes(), value: b"v", flags: 0, session: id };
             assert_eq!(log.apply(&Command::Lock(lock)).unwrap(), Outcome::Written(true));
         }
-        let row = AuditEvent { time_ms: 1, event: "kv.restore", who: "test", from: "", what: "", outcome: "ok" };
+        let row = AuditEvent {
+            time_ms: 1,
+            event: "kv.restore",
+            client: "test",
+            client_address: "",
+            target: "",
+            outcome: "ok",
+        };
         carry_forward(scratch.store(), Index::new(1_000), "n1", row).unwrap();
         let view = scratch.store().view().unwrap();
         assert_eq!((view.session_count().unwrap(), view.key_count().unwrap()), (0, 1));

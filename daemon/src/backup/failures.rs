@@ -3,7 +3,7 @@
 
 use super::report::{ReportError, update};
 use crate::raft::Consensus;
-use konsul_api::archive::BackupKind;
+use konsul_api::archive::BackupOperation;
 use konsul_state::{StateError, View, decode_versioned, encode_versioned, fields};
 
 const VERSION: u8 = 1;
@@ -26,8 +26,8 @@ pub const FORMER_SERVER: &str = "a former server";
 
 impl Failure {
     /// Whether the failure stays when its server is removed. A failed test concerns the destination, so only a test can end it.
-    pub fn outlasts_its_server(&self, kind: BackupKind) -> bool {
-        self.is_leader_job && kind == BackupKind::Verified
+    pub fn outlasts_its_server(&self, kind: BackupOperation) -> bool {
+        self.is_leader_job && kind == BackupOperation::Verified
     }
 }
 
@@ -45,28 +45,32 @@ pub enum JobResult {
     },
 }
 
-fn key(kind: BackupKind) -> Vec<u8> {
-    format!("backup-failures/{}", kind.word()).into_bytes()
+fn key(kind: BackupOperation) -> Vec<u8> {
+    format!("backup-failures/{}", kind.as_str()).into_bytes()
 }
 
 fn decoded(record: Option<&[u8]>) -> Result<Vec<Failure>, StateError> {
     let Some(record) = record else { return Ok(Vec::new()) };
     decode_versioned(VERSION, "failures of backups", record)
-        .map_err(|source| StateError::Record { table: "records", source })
+        .map_err(|source| StateError::DamagedRecord { table: "records", source })
 }
 
 /// Returns all failures, including those of nodes that have left the cluster since.
-pub fn failures(view: &View) -> Result<Vec<(BackupKind, Failure)>, StateError> {
+pub fn failures(view: &View) -> Result<Vec<(BackupOperation, Failure)>, StateError> {
     let mut found = Vec::new();
-    for kind in BackupKind::ALL {
-        let of_kind = decoded(view.record(&key(kind))?.map(|(record, _)| record))?;
+    for kind in BackupOperation::ALL {
+        let of_kind = decoded(view.cluster_record(&key(kind))?.map(|(record, _)| record))?;
         found.extend(of_kind.into_iter().map(|failure| (kind, failure)));
     }
     Ok(found)
 }
 
 /// Records the result of a job. Writes nothing to the log if the failures stay the same.
-pub async fn record_result(consensus: &Consensus, kind: BackupKind, result: &JobResult) -> Result<(), ReportError> {
+pub async fn record_result(
+    consensus: &Consensus,
+    kind: BackupOperation,
+    result: &JobResult,
+) -> Result<(), ReportError> {
     let change = |record: Option<&[u8]>| {
         let before = decoded(record)?;
         let mut after = result.applied_to(before.clone());

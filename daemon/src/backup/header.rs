@@ -57,11 +57,11 @@ impl Header {
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Header, DecodeError> {
         let mut from = Reader::new(bytes);
-        from.version("kind of archive", KIND_BASE)?;
+        from.expect_version("kind of archive", KIND_BASE)?;
         let header = Header {
             cluster_id: from.array("cluster id")?,
             epoch: from.u32("epoch")?,
-            last: codec::log_id(&mut from)?,
+            last: codec::read_log_id(&mut from)?,
             members: from.list("members", member)?,
             created_ms: from.u64("time")?,
             created_by: from.str("node name")?.to_owned(),
@@ -73,7 +73,7 @@ impl Header {
             content_sha256: from.array("hash of the content")?,
             digest: Digest(from.array("digest")?),
         };
-        from.end("archive header")?;
+        from.expect_end("archive header")?;
         Ok(header)
     }
 }
@@ -92,7 +92,7 @@ pub fn members(membership: &StoredMembership) -> Vec<ArchivedMember> {
     let member = |(id, node): (&u64, &NodeInfo)| ArchivedMember {
         id: *id,
         name: node.name.clone(),
-        rpc: node.rpc.clone(),
+        rpc: node.peer_address.clone(),
         voter: membership.voter_ids().any(|voter| voter == *id),
     };
     membership.nodes().map(member).collect()

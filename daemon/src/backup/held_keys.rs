@@ -45,7 +45,7 @@ pub(super) async fn holders(consensus: &Consensus) -> Result<Vec<[u8; 16]>, Read
     // There may be many sessions, and the threads of consensus must not wait for them.
     let found = tokio::task::spawn_blocking(move || {
         let view = reader.view(&permit)?;
-        holders_in(&view).map_err(|source| ReadError::State { source })
+        holders_in(&view).map_err(|source| ReadError::StateUnreadable { source })
     });
     // Without a result, the runtime is stopping.
     found.await.unwrap_or(Err(ReadError::Stopping))

@@ -8,8 +8,8 @@
 //! accepted later than their leader's clock says. A point in time in between is refused. The exception is a clock that was far behind and
 //! then returned, as after a start with an empty battery: it is the wrong one, and casts no doubt on the time before.
 
-use konsul_api::{archive::LOG_END_MESSAGE, time::rfc3339};
-use konsul_state::Times;
+use konsul_api::{archive::LOG_END_MESSAGE_PREFIX, time::rfc3339};
+use konsul_state::CommandTimes;
 
 /// The clocks of successive leaders may differ by this much without any doubt about a point in time. `konsulctl doctor` reports larger
 /// differences.
@@ -31,7 +31,7 @@ pub enum RestoreTarget {
 /// The time at which an entry was accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AcceptTime {
-    At(Times),
+    At(CommandTimes),
     /// An internal entry of Raft, which changes no data.
     Internal,
     /// A command of cluster version 2, which has no time.
@@ -61,7 +61,7 @@ pub struct RestorePoint {
 pub enum PointError {
     #[error("the base archive is newer than the requested time")]
     BeforeArchive,
-    #[error("{}{last}{} (--to-index {last} gives that state)", LOG_END_MESSAGE, describe_time(*time_ms))]
+    #[error("{}{last}{} (--to-index {last} gives that state)", LOG_END_MESSAGE_PREFIX, describe_time(*time_ms))]
     LogEnds { last: u64, time_ms: u64 },
     #[error(
         "the log entries {first} to {last} have no time: the cluster had version 2 (`konsulctl upgrade finalize` changes that), or \
@@ -103,7 +103,7 @@ impl PointSearch {
     /// Begins after an archive whose last entry is `index`. `accepted` are the times of its last command, or zeros if unknown.
     pub(super) fn after_archive(
         index: u64,
-        accepted: Times,
+        accepted: CommandTimes,
         until: RestoreTarget,
         now_ms: u64,
     ) -> Result<PointSearch, PointError> {
@@ -159,7 +159,7 @@ impl PointSearch {
     }
 
     /// Records whether the times of this entry leave open on which side of the point in time it is.
-    fn record_ambiguity(&mut self, index: u64, times: Times, wanted_ms: u64) {
+    fn record_ambiguity(&mut self, index: u64, times: CommandTimes, wanted_ms: u64) {
         if times.wall_ms > wanted_ms {
             if lead_ms(times).saturating_add(SKEW_MS) >= self.lead_ms {
                 self.far_behind = None;
@@ -195,7 +195,7 @@ impl PointSearch {
 }
 
 /// Returns how far the leader's clock is ahead of the cluster clock, which begins at zero.
-fn lead_ms(accepted: Times) -> u64 {
+fn lead_ms(accepted: CommandTimes) -> u64 {
     accepted.wall_ms.saturating_sub(accepted.cluster_ms)
 }
 

@@ -82,8 +82,8 @@ async fn write<P: Proposal>(consensus: &Consensus, proposal: &P) -> Result<(), R
 }
 
 async fn restore_host(consensus: &Consensus, archive: &Store, name: &str) -> Result<u64, RestoreError> {
-    let archived = archive.view().and_then(|view| view.host(name)).map_err(read_error)?;
-    let now = consensus.state().view().and_then(|view| view.host(name)).map_err(read_error)?;
+    let archived = archive.view().and_then(|view| view.host_rows(name)).map_err(read_error)?;
+    let now = consensus.state().view().and_then(|view| view.host_rows(name)).map_err(read_error)?;
     let missing =
         missing_registrations(&archived, &now).map_err(|error| RestoreError::Source { why: chain(&error) })?;
     let mut services = 0;
@@ -153,7 +153,7 @@ pub(super) fn member_hosts(view: &View) -> Result<Vec<HostRows>, StateError> {
     let mut members = Vec::new();
     for name in names(view)? {
         if view.check(&name, SERF_HEALTH)?.is_some_and(|check| !is_restorable(check.value.origin)) {
-            members.push(view.host(&name)?);
+            members.push(view.host_rows(&name)?);
         }
     }
     Ok(members)
@@ -192,7 +192,7 @@ fn other_servers(view: &View, own: &str) -> Result<Vec<HostRows>, StateError> {
     for name in names(view)? {
         let belongs = view.check(&name, SERF_HEALTH)?.is_some_and(|check| !is_restorable(check.value.origin));
         if belongs && !name.eq_ignore_ascii_case(own) && view.agent_host(&name)?.is_none() {
-            servers.push(view.host(&name)?);
+            servers.push(view.host_rows(&name)?);
         }
     }
     Ok(servers)

@@ -80,7 +80,7 @@ fn apply(store: &Store, entries: &[Entry]) -> Result<(), StateError> {
     }
     let mut id = Writer::new();
     codec::put_log_id(&mut id, &last.log_id);
-    batch.set_position(Index::new(last.log_id.index), &id.into_vec(), members.as_deref())?;
+    batch.set_raft_position(Index::new(last.log_id.index), &id.into_vec(), members.as_deref())?;
     batch.commit()?;
     Ok(())
 }

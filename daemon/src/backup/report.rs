@@ -7,7 +7,7 @@
 use crate::metrics::{BackupKind, BackupMetrics};
 use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
-use konsul_state::{Decode, StateError, View, WriteRecord, decode_versioned, encode_versioned, fields};
+use konsul_state::{Decode, StateError, View, WriteClusterRecord, decode_versioned, encode_versioned, fields};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -68,12 +68,12 @@ fields!(ReportRecord { saved, verified });
 pub(super) fn read<'r, T: Decode<'r> + Default>(version: u8, record: Option<&'r [u8]>) -> Result<T, StateError> {
     let Some(record) = record else { return Ok(T::default()) };
     decode_versioned(version, "report of backups", record)
-        .map_err(|source| StateError::Record { table: "records", source })
+        .map_err(|source| StateError::DamagedRecord { table: "records", source })
 }
 
 impl ReportRecord {
     fn read(view: &View, key: &[u8]) -> Result<ReportRecord, StateError> {
-        read(VERSION, view.record(key)?.map(|(record, _)| record))
+        read(VERSION, view.cluster_record(key)?.map(|(record, _)| record))
     }
 }
 
@@ -119,15 +119,15 @@ pub(super) async fn update(
 ) -> Result<(), ReportError> {
     let prepare = || {
         let view = consensus.state().view()?;
-        let record = view.record(key)?;
+        let record = view.cluster_record(key)?;
         let index = record.map_or(0, |(_, index)| index.get());
         Ok::<_, StateError>(change(record.map(|(record, _)| record))?.map(|value| (value, index)))
     };
     for _ in 0..ATTEMPTS_MAX {
         let Some((value, index)) = prepare()? else { return Ok(()) };
-        let written = consensus.propose(&WriteRecord { key, value: &value, index }).await?;
+        let written = consensus.propose(&WriteClusterRecord { key, value: &value, index }).await?;
         // This node may not have applied the write yet, nor a concurrent report that came first.
-        tokio::time::timeout(POLL_INTERVAL, consensus.watches().applied_at_least(written.index)).await.unwrap_or(());
+        tokio::time::timeout(POLL_INTERVAL, consensus.watches().until_applied(written.index)).await.unwrap_or(());
         if written.outcome {
             return Ok(());
         }

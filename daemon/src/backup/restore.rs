@@ -8,7 +8,9 @@ use super::held_keys::{EphemeralKeys, holders};
 use crate::raft::{self, Consensus, ProposeError, ReadError};
 use crate::telemetry::{chain, events};
 use konsul_api::number::to_u64;
-use konsul_state::{EndHolders, Entry, Index, NotApplied, Proposal, Restore, StagedEntry, StateError, Store};
+use konsul_state::{
+    EndSessionsAndRestore, Entry, Index, NotApplied, Proposal, Restore, StagedEntry, StateError, Store,
+};
 use tokio::sync::mpsc;
 
 /// The distance by which the log jumps ahead: more entries than any cluster writes between two archives that operators still restore.
@@ -200,7 +202,7 @@ pub async fn replace(
     }
     let least = origin.index_min(consensus.identity().cluster_id);
     // The log jumps twice as far as needed, so that the next archive from the same cluster needs no jump if it is not much newer.
-    let leapt = raft::continue_beyond(consensus, least, leap_index(least.get())).await;
+    let leapt = raft::ensure_log_beyond(consensus, least, leap_index(least.get())).await;
     leapt.map_err(|error| RestoreError::Leap { why: chain(&error) })?;
     let id = *uuid::Uuid::new_v4().as_bytes();
     let (_, reached) = step(consensus, &Restore::Begin { id }).await?;
@@ -254,7 +256,7 @@ async fn commit(consensus: &Consensus, id: [u8; 16], entries: u64) -> Result<(u6
     if ending.len() > HOLDERS_PER_ENTRY {
         let nothing = Restore::Stage { id, entries: Vec::new() };
         for some in ending.chunks(HOLDERS_PER_ENTRY) {
-            step(consensus, &EndHolders { holders: some, step: &nothing }).await?;
+            step(consensus, &EndSessionsAndRestore { session_ids: some, step: &nothing }).await?;
         }
         // Without a lock delay, other sessions may have the keys already.
         ending = holders(consensus).await?;
@@ -263,7 +265,7 @@ async fn commit(consensus: &Consensus, id: [u8; 16], entries: u64) -> Result<(u6
     if ending.is_empty() {
         return step(consensus, &commit).await;
     }
-    let done = step(consensus, &EndHolders { holders: &ending, step: &commit }).await?;
+    let done = step(consensus, &EndSessionsAndRestore { session_ids: &ending, step: &commit }).await?;
     tracing::info!(sessions = ending.len(), "the sessions that held keys ended, because the keys were replaced");
     Ok(done)
 }

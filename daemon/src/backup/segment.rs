@@ -9,7 +9,7 @@ use bytes::Bytes;
 use konsul_api::archive::{MAGIC, SegmentInfo};
 use konsul_api::number::to_u64;
 use konsul_api::time::rfc3339;
-use konsul_state::{Digest, Reader, Writer, decode_versioned, encode_versioned, fields, times_of};
+use konsul_state::{Digest, Reader, Writer, decode_versioned, encode_versioned, fields, times_of_entry};
 use sha2::{Digest as _, Sha256};
 use std::io;
 
@@ -140,9 +140,9 @@ fn unpack(header: &Header, content: &[u8]) -> Result<Vec<Entry>, ArchiveError> {
     for index in header.first..=header.last {
         let record = from.bytes("entry").map_err(|_| wrong("ends too soon"))?;
         let record = plain.slice_ref(record);
-        entries.push(codec::entry(index, &record).map_err(|source| ArchiveError::Header { source })?);
+        entries.push(codec::decode_entry(index, &record).map_err(|source| ArchiveError::Header { source })?);
     }
-    from.end("segment").map_err(|_| wrong("is longer than its header says"))?;
+    from.expect_end("segment").map_err(|_| wrong("is longer than its header says"))?;
     Ok(entries)
 }
 
@@ -156,7 +156,7 @@ pub(super) fn command(entry: &Entry) -> Option<&Bytes> {
 
 /// Returns the index and time of an entry, which the search for a point in time needs.
 pub(super) fn stamp_of(entry: &Entry) -> EntryStamp {
-    let accepted = match command(entry).map(|command| times_of(command)) {
+    let accepted = match command(entry).map(|command| times_of_entry(command)) {
         Some(Some(times)) => AcceptTime::At(times),
         Some(None) => AcceptTime::Unknown,
         None => AcceptTime::Internal,
@@ -166,7 +166,7 @@ pub(super) fn stamp_of(entry: &Entry) -> EntryStamp {
 
 /// Returns the latest time of the commands, which is not that of the last one if the next leader's clock is behind.
 fn latest_time_ms(entries: &[Entry]) -> u64 {
-    let times = entries.iter().filter_map(|entry| times_of(command(entry)?));
+    let times = entries.iter().filter_map(|entry| times_of_entry(command(entry)?));
     times.map(|times| times.wall_ms).max().unwrap_or(0)
 }
 

@@ -3,7 +3,7 @@
 
 use super::report::{ReportError, read, update};
 use crate::raft::Consensus;
-use konsul_api::archive::{BackupDestination, BackupServer, BackupSettings};
+use konsul_api::archive::{BackupDestination, BackupSettings, MemberBackupSettings};
 use konsul_state::{StateError, View, encode_versioned, fields};
 
 const KEY: &[u8] = b"backup-servers";
@@ -113,30 +113,33 @@ pub async fn record_settings(consensus: &Consensus, settings: &BackupSettings) -
 /// Adds their settings to the members, and sorts them by id. Returns nothing before the first report.
 pub fn with_settings(
     view: &View,
-    members: impl Iterator<Item = BackupServer>,
-) -> Result<Vec<BackupServer>, StateError> {
-    let Some((record, _)) = view.record(KEY)? else { return Ok(Vec::new()) };
+    members: impl Iterator<Item = MemberBackupSettings>,
+) -> Result<Vec<MemberBackupSettings>, StateError> {
+    let Some((record, _)) = view.cluster_record(KEY)? else { return Ok(Vec::new()) };
     let Record { first_id_max, servers } = read(VERSION, Some(record))?;
-    let completed = |member: BackupServer| BackupServer {
+    let completed = |member: MemberBackupSettings| MemberBackupSettings {
         must_report: member.id > first_id_max,
         settings: servers.iter().find(|server| server.node_id == member.id).map(Server::settings).unwrap_or_default(),
         ..member
     };
-    let mut found: Vec<BackupServer> = members.map(completed).collect();
+    let mut found: Vec<MemberBackupSettings> = members.map(completed).collect();
     found.sort_by_key(|server| server.id);
     Ok(found)
 }
 
 /// Returns the configured destination of a former member.
-pub fn former_destination(view: &View, members: &[BackupServer]) -> Result<Option<BackupDestination>, StateError> {
-    let Record { servers, .. } = read(VERSION, view.record(KEY)?.map(|(record, _)| record))?;
+pub fn former_destination(
+    view: &View,
+    members: &[MemberBackupSettings],
+) -> Result<Option<BackupDestination>, StateError> {
+    let Record { servers, .. } = read(VERSION, view.cluster_record(KEY)?.map(|(record, _)| record))?;
     let former = servers.iter().filter(|server| members.iter().all(|member| member.id != server.node_id));
     Ok(former.rev().find_map(Server::configured_destination))
 }
 
 /// Returns the backup destination of the cluster, and a voter that has it. Numbers count only among equally safe destinations: voters
 /// with the settings of the package never outvote a configured one. In a tie, the oldest voter decides.
-pub fn cluster_destination(servers: &[BackupServer]) -> Option<(&BackupDestination, &BackupServer)> {
+pub fn cluster_destination(servers: &[MemberBackupSettings]) -> Option<(&BackupDestination, &MemberBackupSettings)> {
     let voters = servers.iter().filter(|server| server.voter && !server.settings.own_copy);
     let known: Vec<_> = voters.filter_map(|server| Some((server.settings.destination.as_ref()?, server))).collect();
     // Of several maxima, the last one is returned.

@@ -6,8 +6,8 @@ use super::servers::{StoredDestination, cluster_destination, with_settings};
 use crate::metrics;
 use crate::raft::{Consensus, MemberStatus};
 use konsul_api::archive::{
-    BackupDestination, BackupFailure, BackupKind, BackupReport, BackupServer, BackupStatus, CompletedBackup,
-    RestorablePeriod,
+    BackupDestination, BackupFailure, BackupOperation, BackupReport, BackupStatus, CompletedBackup,
+    MemberBackupSettings, RestorablePeriod,
 };
 use konsul_api::time::rfc3339;
 use konsul_state::{StateError, View, encode_versioned, fields};
@@ -69,7 +69,7 @@ impl Scope {
         // The machine with the private key may test a copy of the newest archive.
         let is_from_there = Path::new(&at.location).starts_with(&cluster.location)
             || status.on_shelf.as_ref().is_some_and(|newest| newest.index == reported.index);
-        if !cluster.is_configured() || (reported.kind == BackupKind::Verified && is_from_there) {
+        if !cluster.is_configured() || (reported.kind == BackupOperation::Verified && is_from_there) {
             Self::AgeOnly
         } else {
             Self::ExtraCopy
@@ -85,7 +85,7 @@ impl Details {
         {
             self.restorable = Some(StoredPeriod { location, from, from_index, until });
         }
-        match (reported.kind == BackupKind::Saved, scope) {
+        match (reported.kind == BackupOperation::Saved, scope) {
             (true, Scope::Destination) => {
                 self.in_destination = Some(source.clone());
                 self.saved = Some(source);
@@ -144,21 +144,21 @@ fn to_api(done: BackupRun, source: Option<ReportSource>) -> CompletedBackup {
 
 /// Returns everything that the replicated state has about backups.
 pub fn status(view: &View, consensus: &Consensus) -> Result<BackupStatus, StateError> {
-    let of_member = |(kind, failure): (BackupKind, Failure)| {
+    let of_member = |(kind, failure): (BackupOperation, Failure)| {
         let former = || failure.outlasts_its_server(kind).then(|| FORMER_SERVER.to_owned());
         let node = consensus.member(failure.node_id).map(|peer| peer.info.name).or_else(former)?;
         Some(BackupFailure { kind, node, since: rfc3339(failure.since_ms), cause: failure.cause })
     };
-    let server = |MemberStatus { peer, voter, .. }| BackupServer {
+    let server = |MemberStatus { peer, is_voter, .. }| MemberBackupSettings {
         id: peer.id,
         node: peer.info.name,
-        voter,
-        ..BackupServer::default()
+        voter: is_voter,
+        ..MemberBackupSettings::default()
     };
     let servers = with_settings(view, consensus.status().members.into_iter().map(server))?;
     let destination: Option<BackupDestination> = cluster_destination(&servers).map(|(found, _)| found.clone());
     let LastReports { saved, verified, in_destination } = LastReports::of(view)?;
-    let details: Details = read(VERSION, view.record(KEY)?.map(|(record, _)| record))?;
+    let details: Details = read(VERSION, view.cluster_record(KEY)?.map(|(record, _)| record))?;
     let period =
         details.restorable.filter(|period| destination.as_ref().is_none_or(|now| now.location == period.location));
     Ok(BackupStatus {
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn only_the_destination_of_the_cluster_counts_once_an_operator_has_chosen_one() {
-        use BackupKind::{Saved, Verified};
+        use BackupOperation::{Saved, Verified};
         let at = |location: &str| {
             (!location.is_empty())
                 .then(|| BackupDestination { location: location.to_owned(), encryption: String::new() })

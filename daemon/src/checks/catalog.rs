@@ -67,13 +67,13 @@ impl RowSelection {
     /// Reads this part of a host.
     pub fn read(&self, view: &View, host: &str) -> Result<HostRows, StateError> {
         let [services, checks] = self.ids();
-        view.host_part(host, &services, &checks)
+        view.host_rows_subset(host, &services, &checks)
     }
 
     /// Reads this part from the complete rows of a host.
     pub fn read_from(&self, host: &HostRows) -> Result<HostRows, DecodeError> {
         let [services, checks] = self.ids();
-        host.part(&services, &checks)
+        host.subset(&services, &checks)
     }
 
     /// Returns the ids of the services, and those of the single checks.
@@ -117,12 +117,12 @@ pub enum CatalogError {
 
 /// Subscribes as [`Catalog::changes`] describes, for a catalog with a state on this host.
 pub fn subscribe(watches: &Watches, host: &str) -> Box<dyn Changes> {
-    Box::new(watches.subscribe(vec![Topic::key(WatchKind::Hosts, host.to_ascii_lowercase().as_bytes())]))
+    Box::new(watches.subscribe(vec![Topic::key(WatchKind::HostRows, host.to_ascii_lowercase().as_bytes())]))
 }
 
 /// Subscribes to changes of the rows of all hosts.
 pub fn subscribe_to_hosts(watches: &Watches) -> Box<dyn Changes> {
-    Box::new(watches.subscribe(vec![Topic::prefix(WatchKind::Hosts, b"")]))
+    Box::new(watches.subscribe(vec![Topic::prefix(WatchKind::HostRows, b"")]))
 }
 
 /// Subscribes as [`Catalog::health_changes`] describes. A change of a check of the host is reported for each service on it.

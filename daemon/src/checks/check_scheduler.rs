@@ -182,7 +182,7 @@ impl CheckScheduler {
         let rows = host.checks()?;
         let own: HashMap<String, &Row<Check<'_>>> = rows
             .iter()
-            .filter(|row| is_own(row.value.origin) && !row.value.job.is_empty())
+            .filter(|row| is_own(row.value.origin) && !row.value.agent_run_spec.is_empty())
             .map(|row| (lower(row.value.id), row))
             .collect();
         if part.is_none() {
@@ -207,11 +207,11 @@ impl CheckScheduler {
     }
 
     fn start(&mut self, id: String, row: &Row<Check<'_>>) {
-        let Check { job, service_id, .. } = row.value;
-        let allowed = match Job::decode(job) {
+        let Check { agent_run_spec, service_id, .. } = row.value;
+        let allowed = match Job::decode(agent_run_spec) {
             // Whether a file allows this program is unknown until the files have been read.
             Some(Job { probe: Probe::Script { .. }, .. }) if self.definitions.borrow().is_none() => return,
-            Some(job) => self.script_refusal(&job).map_or(Ok(job), Err),
+            Some(agent_run_spec) => self.script_refusal(&agent_run_spec).map_or(Ok(agent_run_spec), Err),
             None => Err("this version does not support this type of check; upgrade konsuld on this host".to_owned()),
         };
         let (is_new, is_refused) = (self.has_started, allowed.is_err());
@@ -226,7 +226,7 @@ impl CheckScheduler {
             drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(reset)));
         }
         let carried_out = match allowed {
-            Ok(job) => runner::run_check(Task { resources, state: to, job }),
+            Ok(agent_run_spec) => runner::run_check(Task { resources, state: to, job: agent_run_spec }),
             // A check that cannot be run must not pass.
             Err(why) => {
                 tracing::warn!(check = live.id(), why, "a check is not executed");
@@ -234,7 +234,8 @@ impl CheckScheduler {
             }
         };
         drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(carried_out)));
-        let running = RunningCheck { job: job.to_owned(), service_id: service_id.to_owned(), stop, is_refused };
+        let running =
+            RunningCheck { job: agent_run_spec.to_owned(), service_id: service_id.to_owned(), stop, is_refused };
         self.running.insert(id.clone(), running);
         self.agent.check_states().insert(id, live);
     }

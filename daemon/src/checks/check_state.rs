@@ -164,9 +164,9 @@ impl CheckState {
         written.due = Some(Instant::now() + RETRY_DELAY);
         let report =
             CheckReport { node: &home.node, check_id: &self.id, status: result.status, output: &result.output };
-        let WriteOutcome { index, .. } = home.catalog.write(&CatalogWrite::Report(report)).await?;
+        let WriteOutcome { index, .. } = home.catalog.write(&CatalogWrite::ReportCheck(report)).await?;
         if result.status != written.result.status {
-            let (before, now) = (written.result.status.word(), result.status.word());
+            let (before, now) = (written.result.status.api_name(), result.status.api_name());
             tracing::info!(check = self.id, before, now, output = result.output, "the status of a check changed");
         }
         *written = StoredResult { result, index: index.get(), due: None };

@@ -433,7 +433,7 @@ impl HostChecks {
         let row = rows.iter().find(|row| is_own(row.value.origin) && lower(row.value.id) == key);
         let check = row.ok_or_else(|| ChecksError::NoCheck { id: id.to_owned() })?;
         let no_ttl = || ChecksError::NoTtl { id: id.to_owned() };
-        let job = Job::decode(check.value.job).ok_or_else(no_ttl)?;
+        let job = Job::decode(check.value.agent_run_spec).ok_or_else(no_ttl)?;
         let Probe::Ttl(ttl) = job.probe else { return Err(no_ttl()) };
         let live = self.check_state(&key).ok_or_else(no_ttl)?;
         self.shared.deadlines.extend(&key, ttl);

@@ -12,7 +12,7 @@ use super::probe::truncated;
 use super::rows::{CatalogChecks, Jobs, definition_errors, service};
 use super::{ChecksError, POLL_INTERVAL};
 use futures_util::future::join_all;
-use konsul_api::catalog::DEFINITIONS_CHECK;
+use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
 use konsul_state::{CatalogWrite, Check, Deregistration, HostRows, Node, Origin, Registration, Row, Service};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use tokio::time::Instant;
@@ -112,7 +112,8 @@ impl Registrar {
 
     /// Describes the refused definitions.
     fn refusals(&self) -> impl Iterator<Item = String> {
-        let of_files = self.refused.iter().filter(|(what, _)| what.strip_prefix("check ") != Some(DEFINITIONS_CHECK));
+        let of_files =
+            self.refused.iter().filter(|(what, _)| what.strip_prefix("check ") != Some(DEFINITION_ERRORS_CHECK_ID));
         of_files.map(|(what, refusal)| format!("the cluster refuses the {what}: {}", refusal.why))
     }
 
@@ -229,7 +230,7 @@ impl Registrar {
         definition: &ServiceDefinition,
         found: &CatalogRows<'_>,
     ) -> Result<Outcome, ChecksError> {
-        let mut wanted = service(definition, Origin::File);
+        let mut wanted = service(definition, Origin::ConfigFile);
         let before = found.services.get(&lower(&definition.id)).map(|row| &row.value);
         if definition.enable_tag_override
             && let Some(before) = before
@@ -237,7 +238,7 @@ impl Registrar {
             wanted.tags.clone_from(&before.tags);
         }
         let jobs = Jobs::of(&definition.checks);
-        let checks = jobs.rows(&found.checks, Origin::File);
+        let checks = jobs.rows(&found.checks, Origin::ConfigFile);
         if before == Some(&wanted) && checks.iter().all(|check| found.checks.has(check)) {
             return Ok(Outcome::Unchanged);
         }
@@ -246,7 +247,7 @@ impl Registrar {
 
     async fn write_check(&self, definition: &CheckDefinition, found: &CatalogRows<'_>) -> Result<Outcome, ChecksError> {
         let jobs = Jobs::of([definition]);
-        let checks = jobs.rows(&found.checks, Origin::File);
+        let checks = jobs.rows(&found.checks, Origin::ConfigFile);
         if checks.iter().all(|check| found.checks.has(check)) {
             return Ok(Outcome::Unchanged);
         }
@@ -270,15 +271,15 @@ impl Registrar {
         let is_defined = |id: &String, check: &Check<'_>| {
             let of_service = definitions.services.get(&lower(check.service_id));
             definitions.checks.contains_key(id)
-                || (id == DEFINITIONS_CHECK && self.refusals().next().is_some())
+                || (id == DEFINITION_ERRORS_CHECK_ID && self.refusals().next().is_some())
                 || of_service.is_some_and(|service| service.checks.iter().any(|check| lower(&check.id) == *id))
         };
-        let services = found.services.iter().filter(|(_, row)| row.value.origin == Origin::File);
+        let services = found.services.iter().filter(|(_, row)| row.value.origin == Origin::ConfigFile);
         let gone_services: HashMap<&String, &str> = services
             .filter(|(id, _)| !definitions.services.contains_key(*id))
             .map(|(id, row)| (id, row.value.id))
             .collect();
-        let checks = found.checks.0.iter().filter(|(_, check)| check.origin == Origin::File);
+        let checks = found.checks.0.iter().filter(|(_, check)| check.origin == Origin::ConfigFile);
         let gone_checks = checks
             .filter(|(id, check)| !is_defined(id, check) && !gone_services.contains_key(&lower(check.service_id)));
         let gone: Vec<(&str, &str)> =

@@ -2,7 +2,7 @@
 
 use super::definition::{CheckDefinition, ServiceDefinition};
 use super::files::lower;
-use konsul_api::catalog::DEFINITIONS_CHECK;
+use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
 use konsul_state::{Check, CheckStatus, DecodeError, HostRows, Origin, Service};
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ pub(crate) fn is_maintenance(check: &Check<'_>) -> bool {
 
 /// Returns whether the agent of the host maintains this row, because it was registered with that agent.
 pub(crate) fn is_own(origin: Origin) -> bool {
-    matches!(origin, Origin::Agent | Origin::File)
+    matches!(origin, Origin::Agent | Origin::ConfigFile)
 }
 
 pub(super) fn service(definition: &ServiceDefinition, origin: Origin) -> Service<'_> {
@@ -48,7 +48,7 @@ impl<'d> Jobs<'d> {
 
     /// Returns the rows. An existing check keeps its status, because registering a service again does not change its health.
     pub(super) fn rows<'r>(&'r self, known: &CatalogChecks<'r>, origin: Origin) -> Vec<Check<'r>> {
-        let row = |(definition, job): &'r (&'d CheckDefinition, String)| {
+        let row = |(definition, agent_run_spec): &'r (&'d CheckDefinition, String)| {
             let before = known.0.get(&lower(&definition.id));
             let before = before.filter(|check| check.service_id.eq_ignore_ascii_case(&definition.service_id));
             let (status, output) = match before {
@@ -63,7 +63,7 @@ impl<'d> Jobs<'d> {
                 output,
                 service_id: &definition.service_id,
                 kind: definition.job.probe.kind(),
-                job,
+                agent_run_spec,
                 origin,
                 ..Check::default()
             }
@@ -124,12 +124,12 @@ pub(super) fn maintenance<'r>(id: &'r str, service_id: &'r str, reason: &'r str)
 /// work. Like the rows of deleted definitions, it is removed when the files have no mistake.
 pub(super) fn definition_errors(output: &str) -> Check<'_> {
     Check {
-        id: DEFINITIONS_CHECK,
+        id: DEFINITION_ERRORS_CHECK_ID,
         name: "Ignored files with definitions",
         status: CheckStatus::Passing,
         notes: "correct these files, then run `systemctl reload konsul`; `konsuld --check-config` on the host explains each mistake",
         output,
-        origin: Origin::File,
+        origin: Origin::ConfigFile,
         ..Check::default()
     }
 }

@@ -77,7 +77,7 @@ impl ProbeResources {
     }
 
     async fn report(&self, state: &CheckState, found: CheckResult) {
-        self.metrics.count_run(found.status.word());
+        self.metrics.count_run(found.status.api_name());
         log_failure(state.report(&self.home, found).await);
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct RunningCheck {
 impl RunningCheck {
     /// Returns whether the catalog still has the same job for the same service.
     pub(super) fn matches(&self, check: &Check<'_>) -> bool {
-        check.job == self.job && check.service_id.eq_ignore_ascii_case(&self.service_id)
+        check.agent_run_spec == self.job && check.service_id.eq_ignore_ascii_case(&self.service_id)
     }
 }
 

@@ -1,17 +1,18 @@
 //! Tests the agent with a real state, but without a cluster.
 
 use super::*;
-use crate::storage::Scratch;
+use crate::storage::ScratchState;
 use crate::watch::Watches;
 use futures_util::future::BoxFuture;
 use konsul_state::{
-    Command, FormCluster, Index, Proposal, SERF_HEALTH, StateError, Times, VERSION_OF_SESSIONS, View, stamp,
+    Command, CommandTimes, FormCluster, Index, Proposal, SERF_HEALTH, StateError, VERSION_OF_SESSIONS, View,
+    prepend_times,
 };
 use std::collections::BTreeMap;
 
 /// A catalog that applies commands one after the other.
 struct TestCatalog {
-    scratch: Scratch,
+    scratch: ScratchState,
     watches: Watches,
     index: Mutex<u64>,
     dir: tempfile::TempDir,
@@ -20,7 +21,7 @@ struct TestCatalog {
 impl TestCatalog {
     fn new() -> Arc<TestCatalog> {
         let dir = tempfile::tempdir().unwrap();
-        let scratch = Scratch::create(dir.path()).unwrap();
+        let scratch = ScratchState::create(dir.path()).unwrap();
         let state = TestCatalog { scratch, watches: Watches::new(), index: Mutex::default(), dir };
         let mut form = Vec::new();
         Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS }).encode(&mut form);
@@ -33,7 +34,7 @@ impl TestCatalog {
         *last += 1;
         let index = Index::new(*last);
         let mut batch = self.scratch.store().batch().unwrap();
-        let outcome = batch.apply(index, &stamp(Times::default(), command)).unwrap();
+        let outcome = batch.apply(index, &prepend_times(CommandTimes::default(), command)).unwrap();
         self.watches.publish(index, &batch.commit().unwrap());
         (outcome, index)
     }
@@ -62,7 +63,7 @@ impl TestCatalog {
 
 impl Catalog for TestCatalog {
     fn host<'c>(&'c self, name: &'c str) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
-        Box::pin(async move { self.read(|view| view.host(name)) })
+        Box::pin(async move { self.read(|view| view.host_rows(name)) })
     }
 
     fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<WriteOutcome, CatalogError>> {
@@ -222,7 +223,7 @@ async fn the_catalog_is_reconciled_with_the_files() {
     until("the right file is used", || state.scratch.store().view().unwrap().service("n1", "other").unwrap().is_some())
         .await;
     assert_eq!(port(), Some(5432));
-    let errors = || state.status(konsul_api::catalog::DEFINITIONS_CHECK);
+    let errors = || state.status(konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID);
     let named = (CheckStatus::Passing, format!("{}:3: the definition is not valid", file.display()));
     until("the catalog names the file", || errors().as_ref() == Some(&named)).await;
 
@@ -434,7 +435,7 @@ async fn a_wrong_status_that_a_client_wrote_to_the_catalog_is_corrected() {
         let fails = || state.status(id).is_some_and(|found| found.0 == CheckStatus::Critical && !found.1.is_empty());
         until("it fails", fails).await;
         let report = konsul_state::CheckReport { node: "n1", check_id: id, status: CheckStatus::Passing, output: "" };
-        state.write(&CatalogWrite::Report(report)).await.unwrap();
+        state.write(&CatalogWrite::ReportCheck(report)).await.unwrap();
         until(&format!("{id} fails again"), fails).await;
     }
     running.stop().await;

@@ -166,16 +166,23 @@ impl Candidate<'_> {
     }
 
     fn with_key<'t>(token: &'t Token, name: &str, key: KeyPair) -> Result<Candidate<'t>, EnterError> {
-        let Purpose::Agent { pin } = token.purpose() else {
+        let Purpose::Agent { ca_pin } = token.purpose() else {
             let why = "this token is for members; create one with `konsulctl cluster generate-token --role agent`";
             return Err(EnterError::Refused { why: why.to_owned() });
         };
         let (name, rpc, http) = (name.to_owned(), String::new(), String::new());
         // An agent with another name is admitted and warns, because servers decide about permissions and DNS names.
         let datacenter = ReportedDatacenter(None);
-        let applicant =
-            Applicant { name, rpc, http, wants_to_form: false, versions: SupportedVersions::OWN, datacenter, key };
-        Ok(Candidate { token, pin, applicant })
+        let applicant = Applicant {
+            name,
+            rpc,
+            http,
+            wants_to_form: false,
+            versions: SupportedVersions::THIS_BINARY,
+            datacenter,
+            key,
+        };
+        Ok(Candidate { token, pin: ca_pin, applicant })
     }
 
     /// Returns the identity of this host if one of these addresses admits it.

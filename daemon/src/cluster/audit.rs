@@ -16,7 +16,7 @@ use crate::metrics::{ClusterMetrics, JoinMetric};
 use crate::raft::{Consensus, DuplicateProcess, ProposeError};
 use crate::tls::is_node_name;
 use konsul_api::sync::lock;
-use konsul_state::{AUDIT_EVENTS_MAX, AUDIT_TEXT_BYTES_MAX, AuditEvent, JoinTokenRefusal};
+use konsul_state::{AUDIT_BATCH_EVENTS_MAX, AUDIT_TEXT_BYTES_MAX, AuditEvent, JoinTokenRefusal};
 use repeats::{FirstOfDay, Repeats};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -238,7 +238,7 @@ impl Audit {
 
     /// Writes queued rows until `stop`, and then tries once more to write the rest.
     pub async fn run(self, consensus: Consensus, stop: CancellationToken) {
-        let mut duplicate_processes = consensus.announcer().duplicate_processes();
+        let mut duplicate_processes = consensus.announcer().watch_duplicate_processes();
         while !stop.is_cancelled() {
             tokio::select! {
                 () = self.shared.wake.notified() => {}
@@ -278,7 +278,7 @@ impl Audit {
         loop {
             let rows: Vec<Row> = {
                 let queue = self.lock();
-                queue.rows.iter().take(AUDIT_EVENTS_MAX).cloned().collect()
+                queue.rows.iter().take(AUDIT_BATCH_EVENTS_MAX).cloned().collect()
             };
             if rows.is_empty() {
                 return Ok(());
@@ -356,17 +356,18 @@ impl Row {
         AuditEvent {
             time_ms: self.time_ms,
             event: truncated(event),
-            who: truncated(who),
-            from: truncated(origin),
-            what: truncated(what),
+            client: truncated(who),
+            client_address: truncated(origin),
+            target: truncated(what),
             outcome: truncated(&self.outcome),
         }
     }
 }
 
-fn duplicate_process(DuplicateProcess { id, name, rpc, first_rpc }: DuplicateProcess) -> Event {
-    let (what, why) = (format!("node {id}"), format!("another process with this identity runs at {first_rpc}"));
-    Event { event: event::MEMBER_DUPLICATE, who: name, from: rpc, what, outcome: Outcome::Refused(why) }
+fn duplicate_process(DuplicateProcess { id, name, rpc_address, original_rpc_address }: DuplicateProcess) -> Event {
+    let (what, why) =
+        (format!("node {id}"), format!("another process with this identity runs at {original_rpc_address}"));
+    Event { event: event::MEMBER_DUPLICATE, who: name, from: rpc_address, what, outcome: Outcome::Refused(why) }
 }
 
 pub(super) fn by_token(token: Option<TokenId>) -> String {
@@ -425,8 +426,8 @@ mod tests {
         );
         let row = audit.lock().rows[0].clone();
         let reported = row.to_state(&row.event.from);
-        assert_eq!((reported.event, reported.who, reported.what), ("join", "stranger", "token abcdefg2"));
-        assert_eq!((reported.from, reported.outcome), ("10.0.0.9:1", "refused: bad_proof"));
+        assert_eq!((reported.event, reported.client, reported.target), ("join", "stranger", "token abcdefg2"));
+        assert_eq!((reported.client_address, reported.outcome), ("10.0.0.9:1", "refused: bad_proof"));
     }
 
     /// Log searches and alerts depend on this format.
@@ -504,9 +505,9 @@ mod tests {
     #[test]
     fn a_long_text_of_an_unknown_node_is_cut_between_characters() {
         let row = Row { time_ms: 1, event: event(&"é".repeat(400)), outcome: OUTCOME_OK.to_owned() };
-        assert_eq!(row.to_state("").what.len(), 512);
+        assert_eq!(row.to_state("").target.len(), 512);
         let row = Row { event: event(&format!("x{}", "é".repeat(400))), ..row };
-        assert_eq!(row.to_state("").what.len(), 511);
+        assert_eq!(row.to_state("").target.len(), 511);
     }
 
     #[test]

@@ -106,14 +106,14 @@ async fn request_join(node: &NewNode, pool: &Pool, address: &str) -> Option<Join
         rpc: node.rpc.clone(),
         http: node.http.clone(),
         wants_to_form: node.may_form == MayForm::Yes,
-        versions: SupportedVersions::OWN,
+        versions: SupportedVersions::THIS_BINARY,
         datacenter: node.datacenter.clone(),
     };
     let request = Bytes::from(request.encode());
     let mut address = address.to_owned();
     let mut last = None;
     for _ in 0..HOPS_MAX {
-        let response = match pool.join(&address, request.clone(), JOIN_TIMEOUT).await {
+        let response = match pool.send_join_request(&address, request.clone(), JOIN_TIMEOUT).await {
             Ok((_, response)) => response,
             Err(error) => {
                 tracing::debug!(via = %address, %error, "cannot reach a peer");

@@ -121,7 +121,7 @@ impl OwnAddress {
 
     /// Returns the address that this member wants.
     pub async fn wanted(&self) -> WantedAddress {
-        let advertised = self.consensus.status().node.info.address().to_owned();
+        let advertised = self.consensus.status().node.info.peer_or_client_address().to_owned();
         if self.choice.is_none() && advertised.parse::<SocketAddr>().is_ok() {
             return WantedAddress::SameAsPeer;
         }

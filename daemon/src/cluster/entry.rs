@@ -18,7 +18,7 @@ use super::token::{self, Purpose, Token};
 use crate::raft::{Consensus, ProposeError, SupportedVersions};
 use crate::storage::Identity;
 use crate::telemetry::chain;
-use crate::tls::{Material, MemberId};
+use crate::tls::{MemberId, TlsCredentials};
 use konsul_api::time::millis;
 use konsul_state::{CreateJoinToken, JoinRole};
 use std::net::SocketAddr;
@@ -58,7 +58,7 @@ pub struct Newcomer {
 /// The result: this node is in a cluster, or about to form one. The identity must be stored before anything else happens.
 pub struct ClusterEntry {
     pub identity: Identity,
-    pub material: Material,
+    pub material: TlsCredentials,
     /// The address that other nodes connect to.
     pub rpc: String,
     /// The name of the datacenter of the cluster that it has joined.
@@ -109,23 +109,24 @@ const BOOTSTRAP_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// Registers a bootstrap token in the cluster that this node formed with it. Each other node can then join with it once.
 pub async fn register(consensus: &Consensus, token: &Token, now_ms: u64) -> Result<(), ProposeError> {
-    let Purpose::Bootstrap { nodes } = token.purpose() else { return Ok(()) };
+    let Purpose::Bootstrap { node_count } = token.purpose() else { return Ok(()) };
     let known = consensus.state().view().and_then(|view| Ok(view.join_token(&token.id().bytes())?.is_some()));
     // This runs at each start, also after the cluster has deleted the expired token.
-    let is_complete = usize::try_from(nodes).is_ok_and(|nodes| consensus.status().members.len() >= nodes);
-    if known.unwrap_or(false) || nodes < 2 || is_complete {
+    let is_complete =
+        usize::try_from(node_count).is_ok_and(|node_count| consensus.status().members.len() >= node_count);
+    if known.unwrap_or(false) || node_count < 2 || is_complete {
         return Ok(());
     }
     let life_ms = millis(BOOTSTRAP_TOKEN_TTL);
     let create = CreateJoinToken {
         id: token.id().bytes(),
-        key: token::public_key(token),
+        public_key: token::public_key(token),
         role: JoinRole::Voter,
-        uses_max: nodes - 1,
+        uses_max: node_count - 1,
         created_ms: now_ms,
         expires_ms: now_ms.saturating_add(life_ms),
-        by: "bootstrap",
-        from: "",
+        requested_by: "bootstrap",
+        client_address: "",
     };
     consensus.propose(&create).await.map(drop)
 }
@@ -177,7 +178,7 @@ pub async fn join_with_token(
         rpc: String::new(),
         http: me.http.clone(),
         wants_to_form: false,
-        versions: SupportedVersions::OWN,
+        versions: SupportedVersions::THIS_BINARY,
         datacenter: me.datacenter.clone(),
         key,
     };
@@ -288,7 +289,7 @@ impl JoinParameters<'_> {
     fn nodes(&self) -> Option<usize> {
         match self.token.purpose() {
             Purpose::Join { .. } | Purpose::Agent { .. } => None,
-            Purpose::Bootstrap { nodes } => usize::try_from(nodes).ok(),
+            Purpose::Bootstrap { node_count } => usize::try_from(node_count).ok(),
         }
     }
 

@@ -13,7 +13,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// it.
 pub async fn find_member(points: &[ContactPoint]) -> Option<String> {
     let requested = points.iter().map(|point| async move {
-        match peer::server_identity(&point.address, PROBE_TIMEOUT).await {
+        match peer::fetch_server_identity(&point.address, PROBE_TIMEOUT).await {
             Ok(shown) => shown.map(|certified| {
                 let (source, name, address) = (point.source.name(), certified.name, &point.address);
                 format!(

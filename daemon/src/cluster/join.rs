@@ -1,7 +1,7 @@
 //! The request of a node that wants to become a member without a token, and the response.
 
 use super::datacenter::ReportedDatacenter;
-use crate::raft::{ReportedVersion, SupportedVersions};
+use crate::raft::{ReportedClusterVersion, SupportedVersions};
 use konsul_state::{Decode, DecodeError, Reader, encode_versioned, fields, variants};
 
 const VERSION: u8 = 1;
@@ -31,7 +31,7 @@ pub enum JoinResponse {
         /// How often the cluster was recovered by force.
         epoch: u32,
         node_id: u64,
-        cluster_version: ReportedVersion,
+        cluster_version: ReportedClusterVersion,
         datacenter: ReportedDatacenter,
     },
     /// The node is in no cluster itself. `promised`: it lets the client form one.
@@ -73,7 +73,7 @@ impl JoinResponse {
 /// Reads a message. Later versions may append something to it.
 fn read<'a, T: Decode<'a>>(bytes: &'a [u8], name: &'static str) -> Result<T, DecodeError> {
     let mut from = Reader::new(bytes);
-    from.version(name, VERSION)?;
+    from.expect_version(name, VERSION)?;
     T::get(&mut from, name)
 }
 
@@ -95,19 +95,19 @@ mod tests {
             rpc,
             http,
             wants_to_form: true,
-            versions: SupportedVersions::OWN,
+            versions: SupportedVersions::THIS_BINARY,
             datacenter: eu1(),
         };
         assert_eq!(JoinRequest::decode(&request.encode()), Ok(request));
         // Earlier programs do not send the versions that they support.
         let old = JoinRequest::decode(b"\x01\x01a\x03\x03h:1\x0ahttp://h:2\x01").unwrap();
-        assert_eq!((old.http.as_str(), old.versions), ("http://h:2", SupportedVersions::LEGACY));
+        assert_eq!((old.http.as_str(), old.versions), ("http://h:2", SupportedVersions::FIRST_RELEASE));
         for response in [
             JoinResponse::Granted {
                 cluster_id: [7; 16],
                 epoch: 2,
                 node_id: 9,
-                cluster_version: ReportedVersion(3),
+                cluster_version: ReportedClusterVersion(3),
                 datacenter: eu1(),
             },
             JoinResponse::NotMember { promised: true },
@@ -128,7 +128,7 @@ mod tests {
             rpc,
             http,
             wants_to_form: true,
-            versions: SupportedVersions::OWN,
+            versions: SupportedVersions::THIS_BINARY,
             datacenter: eu1(),
         };
         fuzz(&[request.encode()], |bytes| drop(JoinRequest::decode(bytes)));
@@ -137,7 +137,7 @@ mod tests {
                 cluster_id: [7; 16],
                 epoch: 2,
                 node_id: 9,
-                cluster_version: ReportedVersion(3),
+                cluster_version: ReportedClusterVersion(3),
                 datacenter: eu1(),
             },
             JoinResponse::NotLeader { rpc: "h:1".into() },

@@ -1,7 +1,7 @@
 //! Reconnects a member that hears no leader, with the addresses that discovery finds. All hosts may have other addresses than
 //! those in the membership, and then no member can report its new address to another one.
 //!
-//! Discovery only finds addresses. The handshake proves the identity of the node that answers, see `Announcer::greet_at`.
+//! Discovery only finds addresses. The handshake proves the identity of the node that answers, see `Announcer::announce_at_addresses`.
 
 use super::discovery::Discovery;
 use super::local;
@@ -28,6 +28,6 @@ async fn poll(consensus: &Consensus, discovery: &Discovery, listen: SocketAddr) 
     }
     let points = discovery.round().await.into_iter().map(|point| point.address);
     let is_own = |point: &String| point.parse().is_ok_and(|address| local::is_own(address, listen));
-    consensus.announcer().greet_at(&points.filter(|point| !is_own(point)).collect::<Vec<String>>()).await;
+    consensus.announcer().announce_at_addresses(&points.filter(|point| !is_own(point)).collect::<Vec<String>>()).await;
     discovery.next_pause()
 }

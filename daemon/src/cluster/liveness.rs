@@ -273,8 +273,8 @@ async fn send_report(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Opt
 /// Decodes the hosts in a report.
 fn decode_report(report: &[u8]) -> Result<Vec<ReportedHost<'_>>, DecodeError> {
     let mut from = Reader::new(report);
-    from.version("mark of a report about agents", MESSAGE_TAG)?;
-    from.version("version of a report about agents", VERSION)?;
+    from.expect_version("mark of a report about agents", MESSAGE_TAG)?;
+    from.expect_version("version of a report about agents", VERSION)?;
     let hosts = from.list("hosts", |from| {
         let name = from.str("name")?;
         let processes = from.list("processes", |from| {
@@ -282,7 +282,7 @@ fn decode_report(report: &[u8]) -> Result<Vec<ReportedHost<'_>>, DecodeError> {
         })?;
         Ok(ReportedHost { name, processes })
     })?;
-    from.end("report about agents")?;
+    from.expect_end("report about agents")?;
     Ok(hosts)
 }
 
@@ -306,9 +306,9 @@ impl Findings {
 
     fn decode(response: &[u8]) -> Result<Findings, DecodeError> {
         let mut from = Reader::new(response);
-        from.version("version of a response about agents", VERSION)?;
+        from.expect_version("version of a response about agents", VERSION)?;
         let [copies, firsts] = [read_processes(&mut from)?, read_processes(&mut from)?];
-        from.end("response about agents")?;
+        from.expect_end("response about agents")?;
         Ok(Findings { copies: copies.into_iter().collect(), originals: firsts.into_iter().collect() })
     }
 }

@@ -3,7 +3,7 @@
 use crate::raft::{Consensus, MemberStatus};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use konsul_api::acl::Refusal;
+use konsul_api::acl::PermissionDenial;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedRefusals {
     /// Oldest first.
-    pub refusals: Vec<Refusal>,
+    pub refusals: Vec<PermissionDenial>,
     /// The number of refusals that were dropped for lack of space.
     pub forgotten: u64,
     /// The beginning of the period that the list covers. Versions up to 0.4 do not report it.
@@ -80,16 +80,16 @@ async fn query_others(consensus: &Consensus, request: &[u8]) -> Vec<(String, Opt
 fn merged(lists: Vec<RecordedRefusals>) -> RecordedRefusals {
     let forgotten = lists.iter().map(|list| list.forgotten).sum();
     let since_ms = lists.iter().try_fold(0, |latest, list| Some(list.since_ms?.max(latest)));
-    let mut joined: BTreeMap<[String; 3], Refusal> = BTreeMap::new();
+    let mut joined: BTreeMap<[String; 3], PermissionDenial> = BTreeMap::new();
     for refusal in lists.into_iter().flat_map(|list| list.refusals) {
         let key = [&refusal.accessor, &refusal.from, &refusal.missing].map(String::clone);
-        let known = joined.entry(key).or_insert_with(|| Refusal { times: 0, ..refusal.clone() });
+        let known = joined.entry(key).or_insert_with(|| PermissionDenial { times: 0, ..refusal.clone() });
         known.times += refusal.times;
         if refusal.last > known.last {
             known.last = refusal.last;
         }
     }
-    let mut refusals: Vec<Refusal> = joined.into_values().collect();
+    let mut refusals: Vec<PermissionDenial> = joined.into_values().collect();
     refusals.sort_by(|a, b| a.last.cmp(&b.last));
     RecordedRefusals { refusals, forgotten, since_ms }
 }

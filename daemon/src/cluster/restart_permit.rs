@@ -6,7 +6,7 @@
 //! Knows nothing about: who asked for the restart, whether the others can do without the node.
 
 use crate::raft::{Consensus, Consistency, ProposeError, ReadError};
-use konsul_state::{StateError, View, WriteRecord, decode_versioned, encode_versioned, fields};
+use konsul_state::{StateError, View, WriteClusterRecord, decode_versioned, encode_versioned, fields};
 
 /// Key of the record.
 const KEY: &[u8] = b"restart-turn";
@@ -54,9 +54,9 @@ impl RestartPermit {
 
 /// Returns the last lock and the index of its record.
 fn read_lock(view: &View) -> Result<(Option<RestartPermit>, u64), StateError> {
-    let Some((record, index)) = view.record(KEY)? else { return Ok((None, 0)) };
+    let Some((record, index)) = view.cluster_record(KEY)? else { return Ok((None, 0)) };
     let lock = decode_versioned(VERSION, "restart lock", record);
-    let lock = lock.map_err(|source| StateError::Record { table: "records", source })?;
+    let lock = lock.map_err(|source| StateError::DamagedRecord { table: "records", source })?;
     Ok((Some(lock), index.get()))
 }
 
@@ -97,7 +97,7 @@ pub async fn release(consensus: &Consensus) -> Result<(), RestartLockError> {
 /// Writes the lock. Returns false if another member changed it since `index`.
 async fn write(consensus: &Consensus, lock: &RestartPermit, index: u64) -> Result<bool, ProposeError> {
     let value = encode_versioned(VERSION, lock);
-    Ok(consensus.propose(&WriteRecord { key: KEY, value: &value, index }).await?.outcome)
+    Ok(consensus.propose(&WriteClusterRecord { key: KEY, value: &value, index }).await?.outcome)
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use crate::durable::{self, DurableError};
 use crate::raft::{Consensus, ProposeError};
 use konsul_api::archive::ArchivedMember;
 use konsul_state::{
-    Decode, DecodeError, Encode, Reader, StateError, View, WriteRecord, Writer, decode_versioned, encode_versioned,
-    fields,
+    Decode, DecodeError, Encode, Reader, StateError, View, WriteClusterRecord, Writer, decode_versioned,
+    encode_versioned, fields,
 };
 use std::io;
 use std::path::Path;
@@ -79,14 +79,17 @@ impl TakeOver {
 
     /// Reads the record, with the index of its last change.
     pub fn read(view: &View) -> Result<Option<(TakeOver, u64)>, StateError> {
-        let Some((record, index)) = view.record(KEY)? else { return Ok(None) };
+        let Some((record, index)) = view.cluster_record(KEY)? else { return Ok(None) };
         let take_over = decode_versioned(VERSION, "take-over", record);
-        Ok(Some((take_over.map_err(|source| StateError::Record { table: "records", source })?, index.get())))
+        Ok(Some((take_over.map_err(|source| StateError::DamagedRecord { table: "records", source })?, index.get())))
     }
 
     /// Writes the record, unless it has changed since `index`.
     pub async fn write(&self, consensus: &Consensus, index: u64) -> Result<(), ProposeError> {
-        consensus.propose(&WriteRecord { key: KEY, value: &encode_versioned(VERSION, self), index }).await.map(drop)
+        consensus
+            .propose(&WriteClusterRecord { key: KEY, value: &encode_versioned(VERSION, self), index })
+            .await
+            .map(drop)
     }
 }
 

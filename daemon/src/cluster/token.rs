@@ -5,7 +5,7 @@
 //! With a bootstrap token, neither side can verify the other by a certificate, so both prove the secret.  Knows nothing about:
 //! whether a token is still valid.
 
-pub use konsul_api::token::{BOOTSTRAP_NODES_MAX, BadToken, CONTACTS_MAX, Purpose, Token, TokenId, is_contact};
+pub use konsul_api::token::{BOOTSTRAP_NODES_MAX, BadToken, CONTACTS_MAX, Purpose, Token, TokenId, is_contact_address};
 
 use konsul_api::token::RANDOM_BYTES;
 use ring::rand::SecureRandom;
@@ -108,7 +108,7 @@ mod tests {
     /// Clusters store these keys, and nodes of other versions verify these proofs.
     #[test]
     fn keys_and_proofs_of_version_1_do_not_change() {
-        let token = Token::from_random(Purpose::Join { pin: PIN }, Vec::new(), &[9; RANDOM_BYTES]);
+        let token = Token::from_random(Purpose::Join { ca_pin: PIN }, Vec::new(), &[9; RANDOM_BYTES]);
         assert_eq!(hex(&public_key(&token)), "6f99f77c1b640bbe4761c885ece175856776726f096df0e3fe120eff2e6662ae");
         let proof = prove(&token, Signer::Requester, bound(&EXPORTER, b"request"));
         assert_eq!(hex(&Sha256::digest(proof)), "42b7a0467951bd025637f30296bc780c1acec7c05e8a7915391ba6a2b250ce0e");
@@ -117,8 +117,8 @@ mod tests {
     #[test]
     fn a_proof_is_good_for_its_signer_its_connection_and_its_request_only() {
         let random = SystemRandom::new();
-        let token = generate(Purpose::Join { pin: PIN }, Vec::new(), &random).unwrap();
-        let other = generate(Purpose::Join { pin: PIN }, Vec::new(), &random).unwrap();
+        let token = generate(Purpose::Join { ca_pin: PIN }, Vec::new(), &random).unwrap();
+        let other = generate(Purpose::Join { ca_pin: PIN }, Vec::new(), &random).unwrap();
         let (key, here) = (public_key(&token), bound(&EXPORTER, b"request"));
         let proof = prove(&token, Signer::Requester, here);
         assert_eq!(verify_proof(&key, Signer::Requester, here, &proof), Ok(()));
@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn no_two_tokens_are_alike() {
         let random = SystemRandom::new();
-        let token = || generate(Purpose::Bootstrap { nodes: 3 }, Vec::new(), &random).unwrap();
+        let token = || generate(Purpose::Bootstrap { node_count: 3 }, Vec::new(), &random).unwrap();
         let tokens: Vec<Token> = (0..64).map(|_| token()).collect();
         for (at, token) in tokens.iter().enumerate() {
             assert!(tokens[..at].iter().all(|other| other.id() != token.id() && other.secret() != token.secret()));

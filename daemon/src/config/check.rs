@@ -56,7 +56,7 @@ fn peer_tls_error(config: &Config) -> Option<TlsError> {
     // Other nodes make the same checks as a reload.
     let opened = Tls::open(files.clone()).and_then(|tls| tls.stage(files.clone()).map(|_| tls.name()));
     match opened {
-        Ok(name) => name.filter(|name| *name != config.node.name).map(|found| TlsError::OtherNode {
+        Ok(name) => name.filter(|name| *name != config.node.name).map(|found| TlsError::WrongNodeName {
             path: files.cert_file,
             found,
             expected: config.node.name.clone(),

@@ -284,7 +284,7 @@ impl Config {
             prezero_bytes: storage.log_prealloc_bytes,
             tail_bytes_max: TAIL_BYTES_MAX,
             payload_bytes_max: size(self.raft.payload_bytes),
-            held_fds: Vec::new(),
+            held_state_dir_fds: Vec::new(),
         }
     }
 }

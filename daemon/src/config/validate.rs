@@ -18,7 +18,7 @@ use crate::http::{HttpLimits, HttpsConfig};
 use crate::storage::PAGE_BYTES;
 use crate::telemetry::LogConfig;
 use crate::telemetry::trace::TraceConfig;
-use crate::tls::{CheckTls, ClientFiles, ClientTlsConfig, is_node_name};
+use crate::tls::{CertAndKeyFiles, CheckTls, ClientTlsConfig, is_node_name};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -353,9 +353,9 @@ impl Validator<'_> {
     }
 
     /// Returns the files of a certificate and its key, which need each other.
-    fn certificate(&mut self, cert: &Typed<Option<PathBuf>>, key: &Typed<Option<PathBuf>>) -> Option<ClientFiles> {
+    fn certificate(&mut self, cert: &Typed<Option<PathBuf>>, key: &Typed<Option<PathBuf>>) -> Option<CertAndKeyFiles> {
         match (self.get(cert), self.get(key)) {
-            (Some(cert_file), Some(key_file)) => return Some(ClientFiles { cert_file, key_file }),
+            (Some(cert_file), Some(key_file)) => return Some(CertAndKeyFiles { cert_file, key_file }),
             (None, None) => {}
             (Some(_), None) => {
                 self.refuse(cert, format!("`{}` needs `{}`, the key of that certificate", cert.path, key.path))

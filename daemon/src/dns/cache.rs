@@ -88,7 +88,7 @@ impl AnswerCache {
 
 impl Answer {
     fn is_valid(&self) -> bool {
-        self.last_change.at() <= self.read_at || self.reuse_until.is_some_and(|until| Instant::now() < until)
+        self.last_change.index() <= self.read_at || self.reuse_until.is_some_and(|until| Instant::now() < until)
     }
 
     fn hit(&mut self) -> CacheHit<'_> {

@@ -184,11 +184,11 @@ impl Worker {
     }
 
     fn source(&self, resolver: &Resolver, state: Index) -> Source {
-        let contact = self.consensus.contact();
+        let contact = self.consensus.leader_contact();
         Source {
             state,
-            has_leader: contact.known_leader,
-            lag_ms: millis(contact.age),
+            has_leader: contact.is_leader_known,
+            lag_ms: millis(contact.staleness),
             max_stale_ms: resolver.config.max_stale.map(millis),
         }
     }
@@ -268,7 +268,7 @@ impl Subscription<'_> {
         let mut confirm_at = None;
         loop {
             // Read first, because the topics show the changes up to this index only.
-            let published = watches.applied();
+            let published = watches.applied_index();
             if let Err(error) = self.round(&mut followed, &mut bytes).await {
                 return error;
             }
@@ -303,7 +303,8 @@ impl Subscription<'_> {
     async fn round(&self, followed: &mut [FollowedQuestion], bytes: &mut usize) -> Result<(), StateUnavailable> {
         let consensus = &self.worker.consensus;
         let permit = self.resolver.permit(consensus).await?;
-        let not_before = consensus.view(&permit)?.applied().map_err(|source| ReadError::State { source })?;
+        let not_before =
+            consensus.view(&permit)?.applied_index().map_err(|source| ReadError::StateUnreadable { source })?;
         let mut round = Round { permit, not_before, followed, next: 0, bytes };
         while round.followed[round.next..].iter().any(FollowedQuestion::is_due) {
             let frames = self.worker.throttled(|| self.next_slice(&mut round)).await?;
@@ -359,7 +360,7 @@ impl FollowedQuestion {
     fn is_due(&self) -> bool {
         match self.progress {
             Progress::New => true,
-            Progress::Sent { read_at, .. } => self.last_change.at() > read_at,
+            Progress::Sent { read_at, .. } => self.last_change.index() > read_at,
             Progress::Dropped => false,
         }
     }

@@ -5,7 +5,7 @@ use super::names::{CatalogNames, Kind};
 use super::records::{Entry, Owner, Record, Reply, Suffix, Target};
 use super::zone::{NameCategory, Subject, Zone};
 use crate::acl::{Access, AccessError, Guard};
-use crate::go_format::duration::parse_duration;
+use crate::go_format::duration::parse_nanos;
 use crate::prepared_query::near::{ClientLocation, Near};
 use crate::prepared_query::{QueryError, resolved, selects, token_holder};
 use crate::telemetry::chain;
@@ -259,7 +259,7 @@ impl Lookup<'_> {
         }
         let near = Near::of(&query.service.near, &ClientLocation { host: self.node.into(), client: None });
         near.arrange(&mut usable, |it| (it.instance.node.value.name, it.instance.node.value.address));
-        let ttl = parse_duration(query.dns.ttl.as_bytes()).and_then(|ttl| u32::try_from(ttl / 1_000_000_000).ok());
+        let ttl = parse_nanos(query.dns.ttl.as_bytes()).and_then(|ttl| u32::try_from(ttl / 1_000_000_000).ok());
         let rules = RecordRules { service_ttl: ttl.unwrap_or(self.rules.service_ttl), ..*self.rules };
         let is_ordered = near != Near::Nowhere;
         let reply = Lookup { rules: &rules, guard: &guard, ..*self }.instances_reply(asked, &usable, is_ordered)?;

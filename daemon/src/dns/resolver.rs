@@ -69,7 +69,7 @@ impl Resolver {
     }
 
     fn is_too_old(&self, consensus: &Consensus) -> bool {
-        self.config.max_stale.is_some_and(|max| !consensus.contact().is_within(max))
+        self.config.max_stale.is_some_and(|max| !consensus.leader_contact().is_fresh_within(max))
     }
 
     /// Returns the reply to a query of a client on this host, and the index of a state that has this answer: as far as it is known, the earliest one.
@@ -91,9 +91,9 @@ impl Resolver {
         message::write(&mut out, &request, &reply, &mut order(&reply), self.transport(protocol), &mut rand::rng());
         let state = match self.selection(&request.question).filter(|_| reply.is_cacheable) {
             Some(selection) => view.service_index(&selection.service),
-            None => view.applied(),
+            None => view.applied_index(),
         };
-        Ok(Some((out, state.map_err(|source| ReadError::State { source })?)))
+        Ok(Some((out, state.map_err(|source| ReadError::StateUnreadable { source })?)))
     }
 
     /// Returns the limits for replies over this protocol.
@@ -127,7 +127,7 @@ impl Resolver {
     /// Returns what clients may see. Over DNS they never have a token.
     pub(super) fn guard(&self, view: &View) -> Result<Guard, ReadError> {
         self.access.guard(Caller::of(Principal::Dns), view).map_err(|error| match error {
-            AccessError::State(source) => ReadError::State { source },
+            AccessError::State(source) => ReadError::StateUnreadable { source },
             // Clients without a token always have the anonymous one.
             AccessError::Unknown => ReadError::Stopping,
         })
@@ -138,7 +138,7 @@ impl Resolver {
         let (Some(zone), Some(place)) = (&self.zone, self.category(question)) else {
             return Ok(Reply::non_authoritative(ResponseCode::ServFail));
         };
-        let failed = |source| ReadError::State { source };
+        let failed = |source| ReadError::StateUnreadable { source };
         let guard = self.guard(view)?;
         match place {
             NameCategory::Foreign => Ok(Reply::non_authoritative(ResponseCode::Refused)),

@@ -207,7 +207,7 @@ impl Responder {
         };
         let read = || {
             let view = consensus.view(permit)?;
-            let read_at = view.applied().map_err(|source| ReadError::State { source })?;
+            let read_at = view.applied_index().map_err(|source| ReadError::StateUnreadable { source })?;
             let reply = self.resolver.reply(question, &self.resolver.config.node, &view)?;
             Ok::<_, ReadError>((reply, watch.map(|watch| AnswerOrigin { watch, read_at, begun })))
         };

@@ -71,8 +71,8 @@ impl SharedAnswers {
         view: &View,
         not_before: Index,
     ) -> Result<Answer, ReadError> {
-        let failed = |source| ReadError::State { source };
-        let applied = view.applied().map_err(failed)?;
+        let failed = |source| ReadError::StateUnreadable { source };
+        let applied = view.applied_index().map_err(failed)?;
         // Other answers consist of a few rows.
         let Some(selection) = resolver.selection(question) else {
             return Ok(Answer { content: content(resolver, question, view)?, state: applied, read_at: applied });

@@ -129,7 +129,7 @@ pub(super) fn read_answer(frame: &[u8]) -> Result<AnswerFrame, DecodeError> {
     let number = from.usize("number")?;
     let reply = if from.bool("answer")? { Some(read_reply(&mut from)?) } else { None };
     let source = if from.rest().is_empty() { None } else { Some(Decode::get(&mut from, "source")?) };
-    from.end("answer")?;
+    from.expect_end("answer")?;
     Ok(AnswerFrame { number, reply, source })
 }
 

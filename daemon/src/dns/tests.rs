@@ -15,11 +15,12 @@ use crate::acl::{Access, Caller, Principal};
 use crate::clock::Clock;
 use crate::clock::rate::RateConfig;
 use crate::mangled::fuzz;
-use crate::storage::Scratch;
+use crate::storage::ScratchState;
 use hickory_proto::op::{Message, ResponseCode};
 use konsul_state::{
-    ANONYMOUS, AclMode, AclPolicy, AclRole, AclToken, AclWrite, CatalogWrite, Check, CheckStatus, Command, FormCluster,
-    Index, Node, Outcome, PreparedQuery, PreparedQueryWrite, Registration, Service, Times, VERSION_OF_SESSIONS, stamp,
+    ANONYMOUS_ACCESSOR, AclMode, AclPolicy, AclRole, AclToken, AclWrite, CatalogWrite, Check, CheckStatus, Command,
+    CommandTimes, FormCluster, Index, Node, Outcome, PreparedQuery, PreparedQueryWrite, Registration, Service,
+    VERSION_OF_SESSIONS, prepend_times,
 };
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -29,7 +30,7 @@ use std::sync::Mutex;
 
 /// A catalog with a DNS interface.
 struct Server {
-    scratch: Scratch,
+    scratch: ScratchState,
     _dir: tempfile::TempDir,
     index: Cell<u64>,
     zone: Zone,
@@ -43,7 +44,7 @@ impl Server {
     fn new(registrations: impl IntoIterator<Item = Value>) -> Server {
         let dir = tempfile::tempdir().unwrap();
         let server = Server {
-            scratch: Scratch::create(dir.path()).unwrap(),
+            scratch: ScratchState::create(dir.path()).unwrap(),
             _dir: dir,
             index: Cell::new(0),
             zone: Zone::new(&["consul".to_owned()], "dc1").unwrap(),
@@ -62,7 +63,7 @@ impl Server {
         let mut bytes = Vec::new();
         command.encode(&mut bytes);
         let mut batch = self.scratch.store().batch().unwrap();
-        let bytes = stamp(Times { wall_ms: 0, cluster_ms: 0 }, &bytes);
+        let bytes = prepend_times(CommandTimes { wall_ms: 0, cluster_ms: 0 }, &bytes);
         let outcome = batch.apply(Index::new(self.index.get()), &bytes).unwrap();
         assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
         batch.commit().unwrap();
@@ -109,7 +110,7 @@ impl Server {
                 .map(|[id, status, service_id]| Check {
                     id,
                     name: id,
-                    status: CheckStatus::from_word(status).unwrap(),
+                    status: CheckStatus::from_api_name(status).unwrap(),
                     service_id,
                     ..Check::default()
                 })
@@ -257,7 +258,7 @@ fn names_are_visible_if_clients_without_a_token_may_read_them() {
     let rules = r#"node "n1" { policy = "read" } service "web" { policy = "read" }"#;
     let policy = AclPolicy { id: [7; 16], name: "look", rules, ..AclPolicy::default() };
     server.apply(&Command::Acl(AclWrite::Policy(policy)));
-    let anybody = AclToken { accessor: ANONYMOUS, policies: vec![[7; 16]], ..AclToken::default() };
+    let anybody = AclToken { accessor: ANONYMOUS_ACCESSOR, policies: vec![[7; 16]], ..AclToken::default() };
     server.apply(&Command::Acl(AclWrite::Token(anybody)));
     assert_eq!((found("db.service.consul", "A"), found("web.service.consul", "SRV")), (0, 1));
     assert_eq!((found("n1.node.consul", "A"), found("n2.node.consul", "A")), (1, 0));
@@ -509,7 +510,7 @@ fn a_followed_answer_is_computed_once_and_only_if_its_instances_have_changed() {
         for _host in 0..3 {
             for number in 0..20 {
                 let request = message::read(&query(&format!("shard{number}.db.service.consul"), "A", None)).unwrap();
-                shared.answer(&resolver, &request.question, &view, view.applied().unwrap()).unwrap();
+                shared.answer(&resolver, &request.question, &view, view.applied_index().unwrap()).unwrap();
             }
         }
         std::mem::take(&mut shared.computed)
@@ -536,7 +537,7 @@ fn a_shared_answer_is_the_one_that_its_host_would_get_alone() {
         let view = server.scratch.store().view().unwrap();
         for (resolver, name) in resolvers.iter().flat_map(|it| ["db", "blue.db", "green.db"].map(|name| (it, name))) {
             let question = message::read(&query(&format!("{name}.service.consul"), "SRV", None)).unwrap().question;
-            let answer = shared.answer(resolver, &question, &view, view.applied().unwrap()).unwrap();
+            let answer = shared.answer(resolver, &question, &view, view.applied_index().unwrap()).unwrap();
             let Content::Encoded { reply, .. } = answer.content else { panic!("{name} is not followed") };
             let alone = resolver.reply(&question, "n1", &view).unwrap();
             // The serial number in an answer without records is the time.

@@ -70,7 +70,7 @@ impl Change {
             ("check", "fail") => report(CheckStatus::Critical),
             ("check", "update") => {
                 let Report { status, output } = object::read(body)?;
-                let known = CheckStatus::from_word(&status);
+                let known = CheckStatus::from_api_name(&status);
                 let status = known.ok_or_else(|| ApiError::bad_request(format!("Invalid check status: '{status}'")))?;
                 Change::Report { check_id: id.to_owned(), status, output }
             }
@@ -89,7 +89,7 @@ impl fmt::Display for Change {
             Change::RegisterCheck(check) => write!(f, "register the check {}", check.id),
             Change::DeregisterCheck(id) => write!(f, "deregister the check {id}"),
             Change::Report { check_id, status, .. } => {
-                write!(f, "report that the check {check_id} is {}", status.word())
+                write!(f, "report that the check {check_id} is {}", status.api_name())
             }
         }
     }
@@ -117,7 +117,7 @@ impl Object<'_> for Report {
     const NAME: &'static str = "checkUpdate";
 
     fn fields(&mut self, list: &mut FieldList<'_>) {
-        let statuses = CheckStatus::ALL.map(CheckStatus::word);
+        let statuses = CheckStatus::ALL.map(CheckStatus::api_name);
         list.one_of("Status", &mut self.status, &statuses, "The new status of the check.");
         list.field("Output", &mut self.output, "The reason, for people.");
         list.require(&["Status"]);

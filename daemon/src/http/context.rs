@@ -21,7 +21,7 @@ use crate::http::read::blocking::BlockingQueries;
 use crate::http::read::large::{LargeResponses, Workers};
 use crate::http::read::reader::Reader;
 use crate::http::waiter::Waiter;
-use crate::raft::{Consistency, Contact, ReadPermit};
+use crate::raft::{Consistency, LeaderContact, ReadPermit};
 use crate::upstream::Upstream;
 use bytes::Bytes;
 use hyper::header::{HeaderMap, LOCATION};
@@ -211,8 +211,8 @@ impl Context {
         Context { host, agent, cluster, reader, blocking, logins, cluster_info, tasks, stop }
     }
 
-    pub(crate) fn leader_contact(&self) -> Contact {
-        self.cluster.consensus.contact()
+    pub(crate) fn leader_contact(&self) -> LeaderContact {
+        self.cluster.consensus.leader_contact()
     }
 
     /// Returns 200 with a list that may be long.
@@ -258,19 +258,19 @@ impl Context {
         };
         let info = leader.info;
         // A client that uses TLS may send a secret token, so it is not redirected to an address without TLS.
-        let is_safe = !matches!(request.client, Client::Encrypted(..)) || info.http.starts_with("https://");
+        let is_safe = !matches!(request.client, Client::Encrypted(..)) || info.http_url.starts_with("https://");
         if how == NonLeaderWrites::Redirect && !is_safe {
             return Ok(None);
         }
         match how {
             NonLeaderWrites::Forward => Ok(None),
-            NonLeaderWrites::Reject => Err(ApiError::NotLeader { leader: info.name, url: info.http }),
+            NonLeaderWrites::Reject => Err(ApiError::NotLeader { leader: info.name, url: info.http_url }),
             NonLeaderWrites::Redirect => {
                 let path = request.uri.path_and_query().map_or("/", |path| path.as_str());
-                let location = format!("{}{path}", info.http.trim_end_matches('/'));
+                let location = format!("{}{path}", info.http_url.trim_end_matches('/'));
                 let mut response = headers::response(status::REDIRECT_TO_LEADER, Body::EMPTY);
                 response.headers_mut().insert(LOCATION, headers::text_value(&location));
-                headers::leader(response.headers_mut(), &info.name, &info.http);
+                headers::leader(response.headers_mut(), &info.name, &info.http_url);
                 Ok(Some(response))
             }
         }

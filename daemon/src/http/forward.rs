@@ -16,7 +16,7 @@ use crate::http::proxy::relay::{BUFFERED_BYTES_MAX, NoResponse, Relay};
 use crate::http::proxy::response_cache::{CacheHit, RESPONSE_BYTES_MAX};
 use crate::http::route::{ErrorFormat, Method, ReadParams, Route};
 use crate::http::waiter::Waiter;
-use crate::raft::{Consistency, Contact, NotCommitted, ReadError};
+use crate::raft::{Consistency, LeaderContact, NotCommitted, ReadError};
 use crate::upstream::{self, Reach};
 use hyper::header::HeaderValue;
 use hyper::{Request, Response, Uri};
@@ -221,7 +221,7 @@ fn is_refreshable_route(route: &Route) -> bool {
 /// Returns the consistency that a client asks for, if the data of this host has this age.
 fn consistency(agent: &AgentNode, request: &ApiRequest<'_>, options: ReadOptions, age: Duration) -> Consistency {
     let default = if request.query.has("cached") { Consistency::Stale } else { agent.host.config.default_consistency };
-    options.consistency(default, || Contact::with_age(false, age))
+    options.consistency(default, || LeaderContact::with_staleness(false, age))
 }
 
 /// Sends a read for several clients. A long response is not shared.

@@ -15,7 +15,7 @@ use crate::raft::{Committed, Consensus, Consistency, ProposeError};
 use crate::storage::AclEnforcement;
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use konsul_state::{
-    ANONYMOUS, AclChecked, Attribution, Author, Index, KeepHistory, Level, Proposal, Resource, StateError,
+    ANONYMOUS_ACCESSOR, AclChecked, Attribution, Author, Index, KeepHistory, Level, Proposal, Resource, StateError,
     VERSION_OF_AGENTS, View,
 };
 use sha2::{Digest, Sha256};
@@ -136,7 +136,7 @@ impl Context {
     /// switched on since.
     async fn leader_guard(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
         // Without a leader, operators must still be able to save the data of this node, with the permissions that it knows.
-        if route.writes == Writes::No && !self.leader_contact().known_leader {
+        if route.writes == Writes::No && !self.leader_contact().is_leader_known {
             return self.guard(request);
         }
         if matches!(request.client, Client::Local(_)) {
@@ -161,7 +161,7 @@ impl Context {
         }
         let Some((resource, level)) = required_permission(route.acl) else { return Ok(Index::ZERO) };
         // During an outage, operators must be able to see the condition of the cluster.
-        let is_enough = level == Level::Read && !self.leader_contact().known_leader;
+        let is_enough = level == Level::Read && !self.leader_contact().is_leader_known;
         let guard = if is_enough {
             self.guard(request)?
         } else if resource == Resource::Agent {
@@ -251,7 +251,7 @@ impl Context {
     /// Describes the client for the audit.
     pub(crate) fn audit_name(&self, request: &ApiRequest<'_>) -> String {
         let accessor = self.guard(request).ok().and_then(|guard| guard.accessor());
-        match accessor.filter(|accessor| ![ANONYMOUS, [0; 16]].contains(accessor)) {
+        match accessor.filter(|accessor| ![ANONYMOUS_ACCESSOR, [0; 16]].contains(accessor)) {
             Some(accessor) => format!("token {}", Uuid::from_bytes(accessor)),
             None => request.client.audit_name(),
         }
@@ -271,7 +271,7 @@ impl Context {
             caller: request.caller,
             checks_at_apply: false,
             origin,
-            keep_history: KeepHistory::Usual,
+            keep_history: KeepHistory::BestEffort,
         }
     }
 }
@@ -330,14 +330,16 @@ impl ClientProposer {
         if version < VERSION_OF_AGENTS && self.keep_history != KeepHistory::Required {
             return None;
         }
-        let author = match (accessor.filter(|accessor| ![ANONYMOUS, [0; 16]].contains(accessor)), &self.origin) {
+        let author = match (accessor.filter(|accessor| ![ANONYMOUS_ACCESSOR, [0; 16]].contains(accessor)), &self.origin)
+        {
             (Some(accessor), _) => Author::Token(accessor),
-            (None, Origin::User(id)) => Author::User(*id),
-            (None, Origin::Host(name)) => Author::Node(name),
+            (None, Origin::User(id)) => Author::UnixUser(*id),
+            (None, Origin::Host(name)) => Author::AnonymousViaNode(name),
         };
         // Deletions must free space when it is short.
-        let is_short = self.keep_history == KeepHistory::Usual && !self.consensus.member_disks().has_history_space();
-        Some(Attribution { author, keep: if is_short { KeepHistory::Nothing } else { self.keep_history } })
+        let is_short =
+            self.keep_history == KeepHistory::BestEffort && !self.consensus.member_disks().has_history_space();
+        Some(Attribution { author, keep_history: if is_short { KeepHistory::Never } else { self.keep_history } })
     }
 
     /// For changes of permissions: a change that is based on older data must not restore something that was deleted since.
@@ -367,10 +369,10 @@ impl ClientProposer {
         allows: impl Fn(&Guard, &View) -> Result<(), E>,
     ) -> Result<Committed<P::Outcome>, E> {
         let mut judged = match self.consensus.state().acl_enforcement() {
-            AclEnforcement::Impossible if !self.checks_at_apply && self.keep_history != KeepHistory::Required => {
+            AclEnforcement::Unsupported if !self.checks_at_apply && self.keep_history != KeepHistory::Required => {
                 return Ok(self.write(proposal, may_share).await?);
             }
-            AclEnforcement::Off { known: revocation_index } if !self.checks_at_apply => {
+            AclEnforcement::Off { revocation_index } if !self.checks_at_apply => {
                 Ok(Authorization { revocation_index, accessor: None })
             }
             _ => self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, &allows),
@@ -382,12 +384,13 @@ impl ClientProposer {
                 judged = self.authorize(&self.consensus.view(&permit).map_err(ApiError::from)?, &allows);
             }
             let Authorization { revocation_index, accessor } = judged?;
-            let checked = AclChecked { known_revocation: revocation_index, by: self.author(accessor), proposal };
+            let checked =
+                AclChecked { known_revocation: revocation_index, attribution: self.author(accessor), proposal };
             let Committed { index, outcome } = self.write(&checked, may_share).await?;
             if let Some(outcome) = outcome {
                 return Ok(Committed { index, outcome });
             }
-            let applied = self.consensus.watches().applied_at_least(index);
+            let applied = self.consensus.watches().until_applied(index);
             tokio::time::timeout(APPLY_TIMEOUT, applied).await.unwrap_or(());
             judged = self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, &allows);
         }
@@ -410,7 +413,11 @@ impl ClientProposer {
     }
 
     async fn write<P: Proposal>(&self, proposal: &P, may_share: bool) -> Result<Committed<P::Outcome>, ProposeError> {
-        if may_share { self.consensus.propose(proposal).await } else { self.consensus.propose_alone(proposal).await }
+        if may_share {
+            self.consensus.propose(proposal).await
+        } else {
+            self.consensus.propose_ungrouped(proposal).await
+        }
     }
 }
 

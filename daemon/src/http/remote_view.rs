@@ -17,7 +17,7 @@ use crate::upstream;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Method, Response, StatusCode};
-use konsul_api::acl::{Administration, AgentPermissions, ModeResponse};
+use konsul_api::acl::{AdminAccess, AgentPermissions, ModeResponse};
 use konsul_api::agent::{AgentMember, AgentSelf};
 use konsul_api::cluster::{ErrorResponse, MembershipRequest};
 use konsul_api::headers::{MISSING_PERMISSION, TOKEN};
@@ -52,7 +52,7 @@ impl AgentNode {
         let name = if resource == Resource::Agent { request.node_name } else { "" };
         if level == Level::Write && !matches!(request.client, Client::Local(_)) {
             if guard.allows_all() {
-                if route.template() == RELOAD_PATH && self.administration(request).await? == Administration::Everyone {
+                if route.template() == RELOAD_PATH && self.administration(request).await? == AdminAccess::Everyone {
                     return Ok(());
                 }
                 return Err(only_for_administrators(&self.host, "do this", "; or switch access control on"));
@@ -62,7 +62,7 @@ impl AgentNode {
         Ok(guard.require(resource, name.as_bytes(), level)?)
     }
 
-    async fn administration(&self, request: &ApiRequest<'_>) -> Result<Administration, ApiError> {
+    async fn administration(&self, request: &ApiRequest<'_>) -> Result<AdminAccess, ApiError> {
         let response = self.call_server(request, Method::GET, "/v1/acl/mode", Bytes::new()).await?;
         Ok(parsed::<ModeResponse>(&error_for_status(response)?)?.administration)
     }

@@ -12,7 +12,7 @@ use crate::telemetry::chain;
 use konsul_state::{StateError, Store, VERSION_OF_SESSIONS, View};
 
 fn archived(view: &View) -> Result<Tenants, StateError> {
-    let record = view.record(TENANTS.as_bytes())?;
+    let record = view.cluster_record(TENANTS.as_bytes())?;
     record.map_or_else(|| Ok(Tenants::default()), |(value, _)| Tenants::decode(value).map_err(damaged))
 }
 

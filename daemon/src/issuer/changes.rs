@@ -96,7 +96,7 @@ impl Issuer {
         let client = client.and_then(|client| client.check(id).map(|()| client)).map_err(IssuerError::Invalid)?;
         let create = |view: &View, before: &[u8]| {
             self.inner.records.tenant_in(view, tenant)?;
-            let is_gone = before.is_empty() && view.record(client_record(tenant, id).as_bytes())?.is_some();
+            let is_gone = before.is_empty() && view.cluster_record(client_record(tenant, id).as_bytes())?.is_some();
             if is_gone || !before.is_empty() {
                 let was = if is_gone {
                     "had a client with this name, which verifiers may still trust"

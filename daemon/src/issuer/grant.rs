@@ -123,7 +123,7 @@ impl Issuer {
     async fn issue_or_forward(&self, grant: &Grant) -> Result<Issued, GrantError> {
         match self.issue_locally(grant).await {
             Ok(issued) => issued,
-            Err(IssuerError::Sealing(_)) if !self.inner.consensus.contact().is_leader => {
+            Err(IssuerError::Sealing(_)) if !self.inner.consensus.leader_contact().is_leader => {
                 match call_leader(&self.inner.consensus, &MemberRequest::Issue(grant.clone())).await {
                     Ok(MemberResponse::Issued(issued)) => Ok(issued),
                     Ok(MemberResponse::NotIssued(why)) => Err(why),

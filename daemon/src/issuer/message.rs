@@ -151,7 +151,7 @@ impl MemberRequest {
 
     pub(super) fn decode(bytes: &[u8]) -> Result<MemberRequest, DecodeError> {
         let mut from = Reader::new(bytes);
-        from.version("mark of a request about tokens", MESSAGE_TAG)?;
+        from.expect_version("mark of a request about tokens", MESSAGE_TAG)?;
         decode_versioned(VERSION, "request about tokens", from.rest())
     }
 }
@@ -174,7 +174,7 @@ impl MemberResponse {
 
     fn decode(bytes: &[u8]) -> Result<MemberResponse, DecodeError> {
         let mut from = Reader::new(bytes);
-        from.version("version of a response about tokens", VERSION)?;
+        from.expect_version("version of a response about tokens", VERSION)?;
         // Later versions may send more.
         MemberResponse::get(&mut from, "response about tokens")
     }

@@ -70,7 +70,7 @@ pub enum IssuerError {
 
 impl From<StateError> for IssuerError {
     fn from(source: StateError) -> IssuerError {
-        IssuerError::Read(ReadError::State { source })
+        IssuerError::Read(ReadError::StateUnreadable { source })
     }
 }
 

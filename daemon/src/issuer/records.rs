@@ -7,7 +7,7 @@ use super::tenants::{Tenant, Tenants};
 use crate::jwt::PublicKeys;
 use crate::raft::{Consensus, Consistency};
 use arc_swap::ArcSwap;
-use konsul_state::{DecodeError, StateError, VERSION_OF_SESSIONS, View, WriteRecord};
+use konsul_state::{DecodeError, StateError, VERSION_OF_SESSIONS, View, WriteClusterRecord};
 use std::sync::Arc;
 
 pub(super) const TENANTS: &str = "tenants";
@@ -23,12 +23,12 @@ pub(super) fn client_record(tenant: &str, client: &str) -> String {
 }
 
 pub(super) fn damaged(source: DecodeError) -> StateError {
-    StateError::Record { table: "records", source }
+    StateError::DamagedRecord { table: "records", source }
 }
 
 /// Returns a record and the index of its last change; index 0 means that there is no such record.
 fn read(view: &View, key: &str) -> Result<(Vec<u8>, u64), StateError> {
-    Ok(view.record(key.as_bytes())?.map_or((Vec::new(), 0), |(value, index)| (value.to_vec(), index.get())))
+    Ok(view.cluster_record(key.as_bytes())?.map_or((Vec::new(), 0), |(value, index)| (value.to_vec(), index.get())))
 }
 
 /// Reads and writes the records of tenants and their clients. Cheap to clone.
@@ -61,7 +61,7 @@ impl Records {
     }
 
     pub(super) fn tenants_in(&self, view: &View) -> Result<Arc<Tenants>, StateError> {
-        let Some((value, index)) = view.record(TENANTS.as_bytes())? else { return Ok(Arc::default()) };
+        let Some((value, index)) = view.cluster_record(TENANTS.as_bytes())? else { return Ok(Arc::default()) };
         let known = self.tenant_cache.load();
         if known.0 == index.get() {
             return Ok(Arc::clone(&known.1));
@@ -143,7 +143,7 @@ impl Records {
 pub(super) fn clients_in(view: &View, tenant: &str) -> Result<Vec<(String, Client)>, StateError> {
     let prefix = client_record(tenant, "");
     let mut clients = Vec::new();
-    for record in view.records_under(prefix.as_bytes())? {
+    for record in view.cluster_records_under(prefix.as_bytes())? {
         let (key, value, _) = record?;
         if let Some(client) = Client::decode(value).map_err(damaged)? {
             clients.push((String::from_utf8_lossy(&key[prefix.len()..]).into_owned(), client));
@@ -170,11 +170,11 @@ impl Records {
                 let (before, index) = read(&view, key)?;
                 (change(&view, &before)?, index)
             };
-            let written = WriteRecord { key: key.as_bytes(), value: &value, index };
+            let written = WriteClusterRecord { key: key.as_bytes(), value: &value, index };
             let written = self.consensus.propose(&written).await?;
             if written.outcome {
                 // Wait until this node has applied the change, so that its next read shows it.
-                self.consensus.watches().applied_at_least(written.index).await;
+                self.consensus.watches().until_applied(written.index).await;
                 return Ok(());
             }
         }

@@ -23,7 +23,7 @@ impl Issuer {
     pub async fn rotate(&self, tenant: &str, how: Rotation) -> Result<(), IssuerError> {
         match self.rotate_locally(tenant, how).await {
             Err(IssuerError::Sealing(ClusterCaError::NoSealingKey { .. }))
-                if !self.inner.consensus.contact().is_leader =>
+                if !self.inner.consensus.leader_contact().is_leader =>
             {
                 match call_leader(&self.inner.consensus, &MemberRequest::Rotate { tenant: tenant.to_owned(), how })
                     .await?
@@ -119,7 +119,7 @@ impl Issuer {
     async fn skewed_voter(&self) -> Option<String> {
         let own = self.inner.consensus.identity().node_id;
         let members = self.inner.consensus.status().members;
-        for voter in members.into_iter().filter(|member| member.voter && member.peer.id != own) {
+        for voter in members.into_iter().filter(|member| member.is_voter && member.peer.id != own) {
             if let Ok(MemberResponse::Time { now_ms }) =
                 call(&self.inner.consensus, &voter.peer, &MemberRequest::Time).await
                 && Duration::from_millis(now_ms.abs_diff(self.now_ms())) > CLOCK_SKEW_MAX

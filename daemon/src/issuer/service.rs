@@ -32,7 +32,7 @@ impl Issuer {
 
     async fn leads(&self) -> bool {
         let consensus = &self.inner.consensus;
-        consensus.contact().is_leader && consensus.permit(Consistency::Leader).await.is_ok()
+        consensus.leader_contact().is_leader && consensus.permit(Consistency::Leader).await.is_ok()
     }
 }
 

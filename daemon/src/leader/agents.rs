@@ -267,10 +267,10 @@ pub fn heard_at(output: &str) -> Option<&str> {
 
 /// Returns the intended rows of a host. Its first address is the one from which it joined. The host itself registers a new one.
 fn host(agent: &AgentHost<'_>, known: &CatalogRows<'_>, status: Option<CheckStatus>, critical_output: String) -> Host {
-    let id = agent.spki[..16].try_into().expect("a SHA-256 has 32 bytes");
+    let id = agent.spki_hash[..16].try_into().expect("a SHA-256 has 32 bytes");
     let uuid = uuid::Builder::from_custom_bytes(id).into_uuid().to_string();
     let registered = known.node.as_ref().filter(|node| node.id.eq_ignore_ascii_case(&uuid) && !node.address.is_empty());
-    let (joined_from, _node) = split_origin(agent.from);
+    let (joined_from, _node) = split_origin(agent.join_address);
     Host {
         name: agent.name.to_owned(),
         uuid,
@@ -308,12 +308,12 @@ fn plan(hosts: &[ObservedHost], times: Times) -> Plan {
 
 /// Removes a host of an autoscaling group. The state machine writes the row of the audit.
 async fn remove(deps: &LeaderDeps, name: &str) -> Result<(), String> {
-    let (by, from) = ("autoscaling", deps.consensus.identity().name.as_str());
-    let remove = RemoveAgent { name, now_ms: deps.clock.wall().as_millis(), by, from };
+    let (requested_by, client_address) = ("autoscaling", deps.consensus.identity().name.as_str());
+    let remove = RemoveAgent { name, now_ms: deps.clock.wall().as_millis(), requested_by, client_address };
     deps.consensus.propose(&remove).await.map_err(|error| chain(&error))?;
     let what = format!("agent {name}: silent for {} s", REMOVAL_DELAY.as_secs());
-    let (who, from) = (by.to_owned(), from.to_owned());
-    deps.audit.log_only(&Event { event: event::AGENT_REMOVE, who, from, what, outcome: Outcome::Done });
+    let (who, client_address) = (requested_by.to_owned(), client_address.to_owned());
+    deps.audit.log_only(&Event { event: event::AGENT_REMOVE, who, from: client_address, what, outcome: Outcome::Done });
     Ok(())
 }
 
@@ -328,13 +328,13 @@ impl HostChange {
             // A report changes nothing if the host was removed in the meantime. A registration would add it again.
             let output = host.check(update.status).output;
             let report = CheckReport { node: &host.name, check_id: SERF_HEALTH, status: update.status, output };
-            propose(consensus, &CatalogWrite::Report(report)).await?;
+            propose(consensus, &CatalogWrite::ReportCheck(report)).await?;
         } else {
             host.write(consensus, update).await?;
         }
         tracing::info!(
             agent = host.name,
-            status = update.status.word(),
+            status = update.status.api_name(),
             "the host of an agent was updated in the catalog"
         );
         Ok(())
@@ -476,7 +476,8 @@ mod tests {
 
     #[test]
     fn a_host_has_the_address_from_which_it_joined_until_it_registers_another_one() {
-        let agent = AgentHost { name: "web7", spki: [0xab; 32], from: "10.0.0.7 on n1", ..AgentHost::default() };
+        let agent =
+            AgentHost { name: "web7", spki_hash: [0xab; 32], join_address: "10.0.0.7 on n1", ..AgentHost::default() };
         let joined = host(&agent, &CatalogRows::default(), None, String::new());
         let id = "abababab-abab-8bab-abab-abababababab";
         assert_eq!((joined.address.as_str(), joined.uuid.as_str()), ("10.0.0.7", id));

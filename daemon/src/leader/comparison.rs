@@ -3,7 +3,7 @@
 
 use super::LeaderDeps;
 use crate::cluster::audit::{Event, Outcome, event};
-use crate::raft::{CompareError, Comparison};
+use crate::raft::{CompareError, ComparisonResult};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -17,14 +17,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
-    let mut duty = ComparisonTask { compared: deps.consensus.comparison().comparisons(), deps, last_error: None };
+    let mut duty = ComparisonTask { compared: deps.consensus.comparison().watch_comparisons(), deps, last_error: None };
     duty.compared.mark_unchanged();
     stop.run_until_cancelled(duty.run_loop()).await;
 }
 
 struct ComparisonTask {
     deps: LeaderDeps,
-    compared: tokio::sync::watch::Receiver<Option<Comparison>>,
+    compared: tokio::sync::watch::Receiver<Option<ComparisonResult>>,
     /// The error of the last comparison. A repeated error is not logged again.
     last_error: Option<String>,
 }
@@ -36,7 +36,8 @@ impl ComparisonTask {
         let mut due = every.map(|every| began + every.min(INITIAL_DELAY));
         let mut not_before = began;
         loop {
-            let requested = self.deps.consensus.comparison().poll_members().await && Instant::now() >= not_before;
+            let requested =
+                self.deps.consensus.comparison().poll_for_fence_recheck().await && Instant::now() >= not_before;
             if requested || due.is_some_and(|due| Instant::now() >= due) {
                 self.compare().await;
                 due = every.map(|every| Instant::now() + every);
@@ -53,7 +54,7 @@ impl ComparisonTask {
     async fn compare(&mut self) {
         let failed = match self.deps.consensus.comparison().compare().await {
             // An outdated cluster version and the loss of leadership are not errors.
-            Ok(_) | Err(CompareError::Version { .. } | CompareError::NoLeader) => None,
+            Ok(_) | Err(CompareError::ClusterVersionTooOld { .. } | CompareError::NoLeader) => None,
             Err(error) => Some(error.to_string()),
         };
         if let Some(error) = failed.as_ref().filter(|_| failed != self.last_error) {
@@ -64,7 +65,7 @@ impl ComparisonTask {
 
     fn audit(&mut self) {
         let Some(comparison) = self.compared.borrow_and_update().clone() else { return };
-        if !comparison.differs() {
+        if !comparison.states_differ() {
             return;
         }
         let who = || self.deps.consensus.status().node.info.name;
@@ -75,11 +76,11 @@ impl ComparisonTask {
             what,
             outcome,
         };
-        for member in comparison.deviating() {
+        for member in comparison.deviating_members() {
             let what = format!("{} (node {}), at log index {}", member.name, member.id, comparison.index);
             self.deps.audit.event(row(what, Outcome::Done));
         }
-        if comparison.agreed.is_none() {
+        if comparison.majority_digest.is_none() {
             let why = "no majority holds the same state".to_owned();
             let what = format!("all members, at log index {}", comparison.index);
             self.deps.audit.event(row(what, Outcome::Refused(why)));

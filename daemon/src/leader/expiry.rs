@@ -39,7 +39,12 @@ async fn round(deps: &LeaderDeps) -> Result<(), String> {
     let due = due.map_err(|error| error.to_string())?.map_err(|error| chain(&error))?;
     let mut is_due = due.tokens;
     while is_due {
-        is_due = deps.consensus.propose(&AclWrite::DeleteExpired(now_ms)).await.map_err(|error| chain(&error))?.outcome;
+        is_due = deps
+            .consensus
+            .propose(&AclWrite::DeleteExpiredTokens(now_ms))
+            .await
+            .map_err(|error| chain(&error))?
+            .outcome;
     }
     if due.audit {
         deps.consensus.propose(&PruneAudit { before_ms: forget_ms }).await.map_err(|error| chain(&error))?;

@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(consensus: Consensus, stop: CancellationToken) {
     while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
-        if !consensus.member_disks().lacks_space().await {
+        if !consensus.member_disks().cluster_lacks_space().await {
             continue;
         }
         match clear_history(&consensus).await {
@@ -29,7 +29,7 @@ async fn clear_history(consensus: &Consensus) -> Result<bool, String> {
     if !has_changes(consensus).map_err(|error| chain(&error))? {
         return Ok(false);
     }
-    let all = ForgetHistory { path: b"", is_tree: true, keeps: None };
+    let all = ForgetHistory { path: b"", is_tree: true, keeps_future_history: None };
     while consensus.propose(&all).await.map_err(|error| chain(&error))?.outcome {}
     Ok(true)
 }

@@ -10,10 +10,10 @@ use crate::cluster::catalog_address::WantedAddress;
 use crate::raft::{Consensus, Consistency, node_uuid};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
-use konsul_api::catalog::IMPORTED_FROM;
+use konsul_api::catalog::IMPORTED_FROM_META_KEY;
 use konsul_state::{
-    CatalogWrite, Check, CheckReport, CheckStatus, Deregistration, Node, Origin, Pairs, Registration, SERF_HEALTH,
-    Service, StateError, VERSION_OF_SESSIONS, View,
+    CatalogWrite, Check, CheckReport, CheckStatus, Deregistration, Node, Origin, Registration, SERF_HEALTH, Service,
+    StateError, StringPairs, VERSION_OF_SESSIONS, View,
 };
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -93,7 +93,7 @@ impl MemberRegistrar {
     /// Updates the catalog. Returns the pause before the next round.
     async fn round(&mut self) -> Duration {
         let membership = self.deps.consensus.membership();
-        let Some(report) = membership.report().await else { return STARTUP_POLL_INTERVAL };
+        let Some(report) = membership.fetch_autopilot_report().await else { return STARTUP_POLL_INTERVAL };
         let failed = match Report::decode(&report) {
             Ok(report) => self.register(&report).await.err(),
             Err(error) => Some(error.to_string()),
@@ -126,7 +126,7 @@ impl MemberRegistrar {
             if let Some(update) = update? {
                 tracing::info!(
                     member = host.name,
-                    status = update.status.word(),
+                    status = update.status.api_name(),
                     "the member was registered in the catalog"
                 );
                 host.write(&consensus, &update).await?;
@@ -212,7 +212,7 @@ const SERVICE_META: [(&str, &str); 5] = [
 
 impl ClientData {
     fn of(node: &Node<'_>) -> ClientData {
-        let of_clients = |pairs: &Option<Pairs<'_>>, is_ours: fn(&str) -> bool| {
+        let of_clients = |pairs: &Option<StringPairs<'_>>, is_ours: fn(&str) -> bool| {
             let pairs = pairs.iter().flatten().filter(|(name, _)| !is_ours(name));
             pairs.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
         };
@@ -221,7 +221,7 @@ impl ClientData {
         ClientData {
             tagged_addresses: of_clients(&node.tagged_addresses, is_own_address),
             // An import changes and removes the hosts with its mark. This one belongs to the cluster now.
-            meta: of_clients(&node.meta, |name| name == SEGMENT.0 || name == IMPORTED_FROM),
+            meta: of_clients(&node.meta, |name| name == SEGMENT.0 || name == IMPORTED_FROM_META_KEY),
         }
     }
 }
@@ -229,8 +229,9 @@ impl ClientData {
 impl Host {
     fn of(server: &ServerReport, cluster_id: [u8; 16], critical_after: Duration) -> Host {
         let ServerReport { name, rpc, http, .. } = server;
-        let info = NodeInfo { name: name.clone(), rpc: rpc.clone(), http: http.clone() };
-        let (address, port) = info.address().rsplit_once(':').unwrap_or_else(|| (info.address(), ""));
+        let info = NodeInfo { name: name.clone(), peer_address: rpc.clone(), http_url: http.clone() };
+        let (address, port) =
+            info.peer_or_client_address().rsplit_once(':').unwrap_or_else(|| (info.peer_or_client_address(), ""));
         let is_silent = Duration::from_micros(server.last_contact_us) >= critical_after;
         let status = match server.leader || server.alive {
             true => Some(CheckStatus::Passing),
@@ -258,7 +259,7 @@ impl Host {
 
     fn node<'k>(&'k self, kept: &'k ClientData) -> Node<'k> {
         let address = self.address.as_str();
-        let mut tagged: Pairs<'_> = match address.parse() {
+        let mut tagged: StringPairs<'_> = match address.parse() {
             Ok(IpAddr::V4(_)) => ["lan", "lan_ipv4", "wan", "wan_ipv4"].map(|network| (network, address)).into(),
             Ok(IpAddr::V6(_)) => ["lan", "lan_ipv6", "wan", "wan_ipv6"].map(|network| (network, address)).into(),
             Err(_) => ["lan", "wan"].map(|network| (network, address)).into(),
@@ -315,7 +316,7 @@ impl Host {
             // other member can take the name of a host that is alive.
             let output = "another host took its place";
             let report = CheckReport { node: &self.name, check_id: SERF_HEALTH, status: CheckStatus::Critical, output };
-            propose(consensus, &CatalogWrite::Report(report)).await?;
+            propose(consensus, &CatalogWrite::ReportCheck(report)).await?;
         }
         let nothing = ClientData::default();
         let registration = Registration {
@@ -417,7 +418,7 @@ mod tests {
 
     #[test]
     fn a_host_that_joins_stops_being_an_imported_one() {
-        let meta = Some(vec![(IMPORTED_FROM, "http://consul:8500"), ("rack", "r1")]);
+        let meta = Some(vec![(IMPORTED_FROM_META_KEY, "http://consul:8500"), ("rack", "r1")]);
         let imported = ClientData::of(&Node { name: "n2", meta, ..Node::default() });
         assert_eq!(imported.meta, [("rack".to_owned(), "r1".to_owned())]);
     }

@@ -118,7 +118,7 @@ pub async fn run(deps: LeaderDeps, stop: CancellationToken) {
         if leading.is_none() && !is_leader {
             // A leader that loses contact with its majority keeps the expiry times of sessions, because its term may continue. Now
             // the term is over.
-            deps.consensus.state().session_times().forget();
+            deps.consensus.state().session_expiry().clear();
         }
         tokio::select! {
             () = stop.cancelled() => break,

@@ -58,7 +58,8 @@ impl Failure {
         }
         // Earlier cluster versions do not record changes of the status, so new output starts the time again, too.
         let is_recorded = view.cluster_version()? >= VERSION_OF_AGENTS;
-        let status_change = if is_recorded { view.status_since(&row.value)? } else { Some(row.modify_index.get()) };
+        let status_change =
+            if is_recorded { view.status_changed_ms(&row.value)? } else { Some(row.modify_index.get()) };
         let host_change = health.map(|health| health.modify_index);
         Ok(Some(Failure {
             node: node.to_owned(),
@@ -142,10 +143,10 @@ impl CriticalChecks {
 /// Returns how long a service may have this critical check. Returns `None` if there is no limit, or if the check has not failed.
 fn limit(check: &Check<'_>) -> Option<Duration> {
     let has_failed = check.status == CheckStatus::Critical && check.output != REBOOT_OUTPUT;
-    if !has_failed || check.service_id.is_empty() || check.job.is_empty() {
+    if !has_failed || check.service_id.is_empty() || check.agent_run_spec.is_empty() {
         return None;
     }
-    let after = Job::decode(check.job)?.deregister_after;
+    let after = Job::decode(check.agent_run_spec)?.deregister_after;
     (!after.is_zero()).then(|| after.max(DEREGISTER_DELAY_MIN))
 }
 
@@ -167,10 +168,11 @@ impl DueService {
 mod tests {
     use super::*;
     use crate::checks::{Probe, Thresholds};
-    use crate::storage::Scratch;
+    use crate::storage::ScratchState;
     use CheckStatus::{Critical as Down, Passing};
     use konsul_state::{
-        CatalogWrite, Command, FormCluster, Node, Outcome, Registration, Times, VERSION_OF_SESSIONS, stamp,
+        CatalogWrite, Command, CommandTimes, FormCluster, Node, Outcome, Registration, VERSION_OF_SESSIONS,
+        prepend_times,
     };
 
     fn job(after_s: u64) -> String {
@@ -187,7 +189,7 @@ mod tests {
 
     /// A catalog, and a leader that searches it.
     struct Cluster {
-        scratch: Scratch,
+        scratch: ScratchState,
         index: u64,
         critical: CriticalChecks,
         _dir: tempfile::TempDir,
@@ -196,7 +198,7 @@ mod tests {
     impl Cluster {
         fn new(version: u32) -> Cluster {
             let dir = tempfile::tempdir().unwrap();
-            let scratch = Scratch::create(dir.path()).unwrap();
+            let scratch = ScratchState::create(dir.path()).unwrap();
             let mut cluster = Cluster { scratch, index: 0, critical: CriticalChecks::default(), _dir: dir };
             cluster.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version }));
             cluster
@@ -206,7 +208,7 @@ mod tests {
             self.index += 1;
             let mut bytes = Vec::new();
             command.encode(&mut bytes);
-            let entry = stamp(Times { wall_ms: self.index, cluster_ms: self.index }, &bytes);
+            let entry = prepend_times(CommandTimes { wall_ms: self.index, cluster_ms: self.index }, &bytes);
             let mut batch = self.scratch.store().batch().unwrap();
             let outcome = batch.apply(Index::new(self.index), &entry).unwrap();
             assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
@@ -230,8 +232,8 @@ mod tests {
         }
     }
 
-    fn check<'a>(id: &'a str, service_id: &'a str, status: CheckStatus, job: &'a str) -> Check<'a> {
-        Check { id, service_id, status, job, ..Check::default() }
+    fn check<'a>(id: &'a str, service_id: &'a str, status: CheckStatus, agent_run_spec: &'a str) -> Check<'a> {
+        Check { id, service_id, status, agent_run_spec, ..Check::default() }
     }
 
     #[test]

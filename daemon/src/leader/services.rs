@@ -47,7 +47,7 @@ fn failing(view: &View, seen: Index) -> Result<Option<(Index, u64)>, StateError>
     }
     let mut failing = 0;
     for service in view.catalog_summary()?.services {
-        let works = CheckStatus::ALL.into_iter().zip(service.instances);
+        let works = CheckStatus::ALL.into_iter().zip(service.instances_by_status);
         failing += u64::from(works.filter(|(status, _)| *status < CheckStatus::Critical).all(|(_, count)| count == 0));
     }
     Ok(Some((index, failing)))

@@ -19,12 +19,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, term: u64, stop: CancellationToken) {
     stop.run_until_cancelled(run_loop(&deps, term)).await;
-    let times = deps.consensus.state().session_times();
+    let times = deps.consensus.state().session_expiry();
     if deps.consensus.status().role == Role::Leader {
         // The leader has lost contact with its majority, perhaps only for a moment. Its term may continue.
-        times.stop();
+        times.pause();
     } else {
-        times.forget();
+        times.clear();
     }
 }
 
@@ -34,7 +34,7 @@ async fn run_loop(deps: &LeaderDeps, term: u64) {
         tracing::warn!(error, "cannot read the sessions, so none expires; the leader tries again");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let times = state.session_times();
+    let times = state.session_expiry();
     let mut reported = None;
     loop {
         let expired = times.take_expired(EXPIRY_BATCH_MAX);
@@ -53,7 +53,7 @@ async fn run_loop(deps: &LeaderDeps, term: u64) {
             reported = failed;
             continue;
         }
-        let pause = times.until_next().unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL);
+        let pause = times.time_to_next_expiry().unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL);
         let began = Instant::now();
         tokio::time::sleep(pause).await;
         let late = began.elapsed().saturating_sub(pause);
@@ -67,14 +67,14 @@ async fn run_loop(deps: &LeaderDeps, term: u64) {
 /// Reads the sessions on a blocking thread, so that the threads of consensus are not delayed.
 async fn load_sessions(deps: &LeaderDeps, term: u64) -> Result<(), String> {
     let (state, metrics) = (Arc::clone(deps.consensus.state()), deps.metrics.cluster.sessions.clone());
-    let read = tokio::task::spawn_blocking(move || state.session_times().begin(term, &metrics, || state.view()));
+    let read = tokio::task::spawn_blocking(move || state.session_expiry().track_term(term, &metrics, || state.view()));
     read.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
 async fn end_sessions(consensus: &Consensus, term: u64, expired: &[[u8; 16]]) -> Result<(), String> {
     consensus.expire_sessions(term, expired).await.map_err(|error| error.to_string())?;
     // Sessions that had already ended are not reported.
-    consensus.state().session_times().ended(expired);
+    consensus.state().session_expiry().remove_ended(expired);
     tracing::info!(sessions = expired.len(), "sessions expired");
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Queries of the DNS interface. Names are never labels.
 
-use super::{Gauge, TwoLabels, label, metric};
+use super::{Gauge, TwoLabels, label, register_new};
 use konsul_api::sync::lock;
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use prometheus_client::registry::Registry;
@@ -48,11 +48,11 @@ impl DnsMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> DnsMetrics {
         let dns = DnsMetrics {
-            queries: metric(registry, "dns_queries", "DNS queries, by type and result; a rise of `failed` means that this node cannot show its state"),
+            queries: register_new(registry, "dns_queries", "DNS queries, by type and result; a rise of `failed` means that this node cannot show its state"),
             counters: Arc::default(),
-            truncated: metric(registry, "dns_truncated", "DNS replies without all answers; clients that need all of them ask again over TCP"),
-            connections: metric(registry, "dns_connections", "Open TCP connections for DNS"),
-            refused_connections: metric(registry, "dns_refused_connections", "Refused TCP connections for DNS; a rise means that clients hold more than dns.tcp_connections_max allows"),
+            truncated: register_new(registry, "dns_truncated", "DNS replies without all answers; clients that need all of them ask again over TCP"),
+            connections: register_new(registry, "dns_connections", "Open TCP connections for DNS"),
+            refused_connections: register_new(registry, "dns_refused_connections", "Refused TCP connections for DNS; a rise means that clients hold more than dns.tcp_connections_max allows"),
         };
         // There from the start: alerts look at it.
         dns.count_by("A", DnsResult::Failed, 0);

@@ -1,6 +1,6 @@
 //! Requests, errors, durations of the HTTP API.
 
-use super::{CatalogMetrics, Gauge, Histograms, OneLabel, metric, registered};
+use super::{CatalogMetrics, Gauge, HistogramFamily, OneLabel, register_given, register_new};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::{counter::Counter, family::Family, histogram::Histogram};
 use prometheus_client::registry::Registry;
@@ -15,7 +15,7 @@ pub struct HttpMetrics {
     /// Counts of services, hosts and checks.
     pub catalog: CatalogMetrics,
     pub requests: Family<Request, Counter>,
-    pub seconds: Histograms<Endpoint>,
+    pub seconds: HistogramFamily<Endpoint>,
     pub refused: Refused,
     pub held: Gauge,
     pub buffer_bytes: Gauge,
@@ -98,13 +98,13 @@ impl HttpMetrics {
     pub(super) fn new(registry: &mut Registry) -> HttpMetrics {
         HttpMetrics {
             catalog: CatalogMetrics::new(registry),
-            requests: metric(registry, "http_requests", "Finished requests; a rise of code 5xx means that requests of clients fail"),
-            seconds: registered(registry, Family::new_with_constructor(request_seconds), "http_request_seconds", "Time from request to response"),
-            refused: Refused::of(&metric(registry, "http_refused", "Refused requests and connections, by reason; a rise means that a client sends too much, or is too slow")),
-            held: metric(registry, "http_held_requests", "Requests that wait until this restarted node is a member again; if they stay, the node does not reach its cluster"),
-            buffer_bytes: metric(registry, "http_buffer_bytes", "Memory for request bodies and responses; at http.buffer_bytes_max clients get 429"),
-            blocking_queries: metric(registry, "blocking_queries", "Blocking queries waiting now"),
-            watch_wakeups: metric(registry, "watch_wakeups", "Blocking queries woken by a change"),
+            requests: register_new(registry, "http_requests", "Finished requests; a rise of code 5xx means that requests of clients fail"),
+            seconds: register_given(registry, Family::new_with_constructor(request_seconds), "http_request_seconds", "Time from request to response"),
+            refused: Refused::of(&register_new(registry, "http_refused", "Refused requests and connections, by reason; a rise means that a client sends too much, or is too slow")),
+            held: register_new(registry, "http_held_requests", "Requests that wait until this restarted node is a member again; if they stay, the node does not reach its cluster"),
+            buffer_bytes: register_new(registry, "http_buffer_bytes", "Memory for request bodies and responses; at http.buffer_bytes_max clients get 429"),
+            blocking_queries: register_new(registry, "blocking_queries", "Blocking queries waiting now"),
+            watch_wakeups: register_new(registry, "watch_wakeups", "Blocking queries woken by a change"),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Signed tokens that programs ask for.
 
-use super::{OneLabel, SecondsGauge, label, metric, series};
+use super::{OneLabel, SecondsGauge, label, register_family, register_new};
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use prometheus_client::registry::Registry;
 use std::time::Duration;
@@ -33,8 +33,8 @@ impl IssuerMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> IssuerMetrics {
         IssuerMetrics {
-            token_requests: series(registry, "issuer_requests", "Requests for signed tokens by result; a rise of invalid_client means an application with an old secret, or an attacker who guesses", "result", IssuerMetric::ALL.map(IssuerMetric::word)),
-            overdue: metric(registry, "issuer_rotation_overdue_seconds", "On the leader: for how long the rotation of signing keys has been due; it waits while the clocks of the voters differ"),
+            token_requests: register_family(registry, "issuer_requests", "Requests for signed tokens by result; a rise of invalid_client means an application with an old secret, or an attacker who guesses", "result", IssuerMetric::ALL.map(IssuerMetric::word)),
+            overdue: register_new(registry, "issuer_rotation_overdue_seconds", "On the leader: for how long the rotation of signing keys has been due; it waits while the clocks of the voters differ"),
         }
     }
 

@@ -36,8 +36,8 @@ pub use supervision::SupervisionMetrics;
 
 use konsul_replication::label;
 use konsul_replication::metrics::{
-    Histograms, MembershipMetrics, OneLabel, PeerGauges, RaftMetrics, ReplicationMetrics, SessionMetrics, TwoLabels,
-    duplicate_processes, metric, registered, series,
+    HistogramFamily, MembershipMetrics, OneLabel, PeerGauges, RaftMetrics, ReplicationMetrics, SessionMetrics,
+    TwoLabels, duplicate_process_counter, register_family, register_given, register_new,
 };
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -103,7 +103,7 @@ impl Metrics {
         let mut hidden = Registry::default();
         let of_members = if is_member { konsul } else { &mut hidden };
         let raft = RaftMetrics::new(of_members);
-        let storage = StorageMetrics::new(of_members, raft.commits.clone());
+        let storage = StorageMetrics::new(of_members, raft.commit_latency.clone());
         Metrics {
             agent,
             autopilot: AutopilotMetrics::new(of_members),

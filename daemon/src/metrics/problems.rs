@@ -1,6 +1,6 @@
 //! The number of problems for each reason. Counting them asks all members, so a scrape does not wait for it, but requests the next count.
 
-use super::{Gauge, metric};
+use super::{Gauge, register_new};
 use konsul_api::number::to_u64;
 use konsul_api::problems::Reason;
 use prometheus_client::metrics::family::Family;
@@ -20,7 +20,7 @@ pub struct ProblemMetrics {
 impl ProblemMetrics {
     pub(super) fn new(registry: &mut Registry) -> ProblemMetrics {
         let help = "Problems by reason, with their runbook, as the leader counted them after an earlier scrape; other nodes report 0";
-        let metrics = ProblemMetrics { counts: metric(registry, "problems", help), scrapes: Arc::default() };
+        let metrics = ProblemMetrics { counts: register_new(registry, "problems", help), scrapes: Arc::default() };
         metrics.publish(&[]);
         metrics
     }

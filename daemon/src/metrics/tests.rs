@@ -145,15 +145,15 @@ fn busy() -> String {
         metrics.http.requests.get_or_create(&Request { endpoint: "/v1/kv/{key}", method: "GET", code }).inc();
     }
     metrics.http.seconds.get_or_create(&Endpoint { endpoint: "/v1/kv/{key}", method: "GET" }).observe(0.001);
-    metrics.raft.set_peers(&(1..=5).map(progress).collect::<Vec<_>>());
+    metrics.raft.set_peer_progress(&(1..=5).map(progress).collect::<Vec<_>>());
     metrics.autopilot.publish(2, 2, &(1..=5).map(|peer| (peer, true)).collect());
     for peer in 1..=5 {
         metrics.peer.rtt_seconds.get_or_create(&PeerLabel { peer }).observe(0.001);
     }
-    metrics.raft.applied.count("kv_set");
+    metrics.raft.applied_commands.count_command("kv_set");
     metrics.identity.set_expiries(&[(CertificateMetric::Node, 1_800_000_000_000)]);
     for op in [SnapshotOp::Build, SnapshotOp::Send, SnapshotOp::Install] {
-        metrics.storage.snapshots.count(op, true, Duration::from_millis(120));
+        metrics.storage.snapshots.record_operation(op, true, Duration::from_millis(120));
     }
     for kind in [BackupKind::Saved, BackupKind::Verified] {
         metrics.backup.set(kind, (1_800_000_000_000, 17), 508, 12_345);
@@ -164,9 +164,9 @@ fn busy() -> String {
     metrics.encode()
 }
 
-fn progress(peer: u64) -> PeerProgress {
+fn progress(node_id: u64) -> PeerProgress {
     let time = Some(Duration::from_millis(250));
-    PeerProgress { peer, lag: Some(3), lag_time: time, last_contact: time }
+    PeerProgress { node_id, lag_entries: Some(3), lag_time: time, last_contact: time }
 }
 
 fn families(text: &str, word: &str) -> BTreeMap<String, String> {
@@ -274,7 +274,7 @@ fn exactly_one_role_is_set_at_a_time() {
 #[test]
 fn counters_of_failures_start_at_zero_and_end_in_total() {
     let metrics = Metrics::new("n1", "c1");
-    metrics.raft.proposal_failed(ProposalFailure::Busy);
+    metrics.raft.count_failed_proposal(ProposalFailure::Busy);
     let text = metrics.encode();
     let value = |reason: &str| {
         let line = series(&text).find(|line| {
@@ -292,10 +292,10 @@ fn only_a_current_leader_exports_series_for_its_members() {
         let lags = series(text).filter(|line| line.starts_with("konsul_raft_replication_lag{"));
         lags.map(|line| line.split_once("peer=\"").unwrap().1[..1].to_owned()).collect::<BTreeSet<_>>()
     };
-    metrics.raft.set_peers(&[progress(1), progress(2), progress(3)]);
+    metrics.raft.set_peer_progress(&[progress(1), progress(2), progress(3)]);
     assert_eq!(peers(&metrics.encode()), BTreeSet::from(["1", "2", "3"].map(str::to_owned)));
-    metrics.raft.set_peers(&[progress(1), progress(4), PeerProgress { lag: None, ..progress(2) }]);
+    metrics.raft.set_peer_progress(&[progress(1), progress(4), PeerProgress { lag_entries: None, ..progress(2) }]);
     assert_eq!(peers(&metrics.encode()), BTreeSet::from(["1", "4"].map(str::to_owned)));
-    metrics.raft.clear_peers();
+    metrics.raft.clear_peer_progress();
     assert!(peers(&metrics.encode()).is_empty());
 }

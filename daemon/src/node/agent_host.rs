@@ -25,7 +25,7 @@ use crate::http::{self, AgentParts, Listeners, LiveLimits, PendingChanges};
 use crate::metrics::Metrics;
 use crate::shutdown::ReloadSignals;
 use crate::storage;
-use crate::systemd::{Description, ReadyCondition, Supervisor};
+use crate::systemd::{ReadyCondition, Supervisor, UnitStatus};
 use crate::telemetry::{chain, events};
 use crate::tls::{AgentTls, warn_if_exposed};
 use crate::upstream::{Reach, Upstream};
@@ -152,8 +152,8 @@ impl AgentHost {
 }
 
 /// Describes a start that waits for servers.
-fn described(status: String) -> Description {
-    Description { status, progress: 0, waits_for_others: true }
+fn described(text: String) -> UnitStatus {
+    UnitStatus { text, startup_progress: 0, waits_for_other_nodes: true }
 }
 
 impl JoinedAgent {
@@ -207,7 +207,7 @@ impl JoinedAgent {
         tasks.spawn(dns.map_err(|source| NodeError::Dns { source })?);
         tasks.spawn_on(checks.run(stop_http.clone()), http_runtime);
         let (seen, waiting) = (upstream.clone(), pending.clone());
-        supervisor.describe(move || described(status(&seen, &waiting)));
+        supervisor.set_status_provider(move || described(status(&seen, &waiting)));
         tasks.spawn(stop.clone().run_until_cancelled_owned(report_ready(catalog.clone(), connected)));
         let address = host_address::follow(catalog.clone(), upstream.clone(), config.node.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(address));
@@ -398,7 +398,7 @@ impl RunningAgent {
 
     /// Stops the parts of this host in order. Returns whether an operator has given it a token for its next start.
     pub async fn drain(mut self) -> bool {
-        self.supervisor.stopping();
+        self.supervisor.report_stopping();
         supervise::stopping(&self.supervisor, "completing the requests in progress");
         self.http.close().await;
         drop(self.admin_socket);

@@ -38,7 +38,7 @@ pub(super) fn raft(config: &Config) -> RaftConfig {
         inflight_bytes_max: size(raft.inflight_bytes_max),
         // One command and its envelope must fit into one frame between nodes.
         command_bytes_max: size(raft.inflight_bytes_max).min(crate::peer::FRAME_BYTES_MAX / 2),
-        payload_entries_max: raft.payload_entries,
+        entries_per_append_max: raft.payload_entries,
         snapshot_entries: raft.snapshot_entries,
         keep_entries: raft.keep_entries,
         keep_bytes: config.storage.log_keep_bytes,
@@ -64,7 +64,7 @@ fn cluster_ca_transport(config: &Config, is_member: bool) -> Result<Transport, T
     let material = if is_member { IdentityFiles::in_data_dir(data_dir).load()? } else { None };
     let min_version = config.tls.min_version;
     Ok(Transport::Tls(match material {
-        Some(material) => Tls::of(&material, min_version)?,
+        Some(material) => Tls::from_credentials(&material, min_version)?,
         // A cluster of one may have no certificates: see `node::ca_setup`.
         None => Tls::without_certificate(min_version)?,
     }))
@@ -96,7 +96,7 @@ pub(super) fn transport(config: &Config, is_member: bool) -> Result<Transport, T
     }
     Ok(match (config.tls.mode, config.tls.files.clone()) {
         (TlsMode::Required, Some(files)) => Transport::Tls(Tls::open(files)?),
-        (TlsMode::Permissive, Some(files)) => Transport::Permissive(Tls::open(files)?),
+        (TlsMode::Permissive, Some(files)) => Transport::OptionalTls(Tls::open(files)?),
         (TlsMode::Off, _) | (TlsMode::Required | TlsMode::Permissive, None) => Transport::Plain,
     })
 }
@@ -104,8 +104,8 @@ pub(super) fn transport(config: &Config, is_member: bool) -> Result<Transport, T
 pub(super) fn info(config: &Config) -> NodeInfo {
     NodeInfo {
         name: config.node.name.clone(),
-        rpc: config.peer.advertise.clone().or_else(|| detected_address(config)).unwrap_or_default(),
-        http: config.http.advertise.clone(),
+        peer_address: config.peer.advertise.clone().or_else(|| detected_address(config)).unwrap_or_default(),
+        http_url: config.http.advertise.clone(),
     }
 }
 
@@ -136,10 +136,18 @@ pub(super) fn new_node(config: &Config) -> NewNode {
         Form::Auto if myself.is_some() && myself == lowest => MayForm::Yes,
         Form::Auto => MayForm::No,
     };
-    let NodeInfo { name, rpc, http } = info(config);
+    let NodeInfo { name, peer_address, http_url } = info(config);
     let others = peers.iter().filter(|p| p.name != name).map(|p| p.rpc.clone()).collect();
     let datacenter = ReportedDatacenter(config.cluster.datacenter.clone());
-    NewNode { preferred_id: myself.or(config.node.id).unwrap_or(0), name, rpc, http, others, may_form, datacenter }
+    NewNode {
+        preferred_id: myself.or(config.node.id).unwrap_or(0),
+        name,
+        rpc: peer_address,
+        http: http_url,
+        others,
+        may_form,
+        datacenter,
+    }
 }
 
 /// Returns the parts for the duties of a leader. Some of them are those of the enroller.

@@ -18,14 +18,14 @@ impl LocalCatalog {
     async fn read<T>(&self, read: impl FnOnce(&View) -> Result<T, StateError>) -> Result<T, CatalogError> {
         let permit = self.0.permit(Consistency::Stale).await;
         let view = permit.and_then(|permit| self.0.view(&permit));
-        let rows = view.and_then(|view| read(&view).map_err(|source| ReadError::State { source }));
+        let rows = view.and_then(|view| read(&view).map_err(|source| ReadError::StateUnreadable { source }));
         rows.map_err(|error| CatalogError::Failed(error.into()))
     }
 }
 
 impl Catalog for LocalCatalog {
     fn host<'c>(&'c self, name: &'c str) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
-        Box::pin(self.read(move |view| view.host(name)))
+        Box::pin(self.read(move |view| view.host_rows(name)))
     }
 
     fn selected_rows<'c>(
@@ -42,7 +42,7 @@ impl Catalog for LocalCatalog {
                 ProposeError::NotApplied(refused) => CatalogError::Refused(refused),
                 ProposeError::NotCommitted(error) => CatalogError::Failed(error.into()),
             })?;
-            let applied = self.0.watches().applied_at_least(committed.index);
+            let applied = self.0.watches().until_applied(committed.index);
             if tokio::time::timeout(APPLY_TIMEOUT, applied).await.is_err() {
                 let index = committed.index.get();
                 tracing::warn!(index, "a change of the catalog is committed and not yet seen here");

@@ -37,7 +37,7 @@ impl TraceCollector {
     /// Reads the CAs for the collector's certificate. Sends no request yet.
     pub fn new(config: &TraceConfig) -> Result<TraceCollector, TraceCollectorError> {
         let trust = match &config.ca_file {
-            Some(path) => ServerTrust::Cas(cas(path)?),
+            Some(path) => ServerTrust::GivenCas(cas(path)?),
             None => ServerTrust::System,
         };
         let needs_roots = trust == ServerTrust::System && config.endpoint.starts_with("https:");
@@ -125,7 +125,7 @@ mod tests {
         let ((issuer, known), (_, other)) = (ca("ca.pem"), ca("other.pem"));
         let key = KeyPair::generate().unwrap();
         let leaf = CertificateParams::new(vec!["localhost".to_owned()]).unwrap().signed_by(&key, &issuer).unwrap();
-        let provider = crate::tls::provider();
+        let provider = crate::tls::crypto_provider();
         let server =
             rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();

@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::durable::DurableError;
 use crate::metrics::PeerMetrics;
 use crate::peer::{LocalIdentity, Pool};
-use crate::raft::propose_at;
+use crate::raft::propose_at_address;
 use crate::storage::{self, OpenError, Storage, StorageConfig};
 use konsul_state::AuditEvent;
 use ring::rand::SystemRandom;
@@ -62,8 +62,8 @@ pub(super) async fn set_aside(config: &Config, wanted: &StorageConfig) -> Result
     let Some(token) = token else { return Ok(Storage::quarantine(wanted, &name)?) };
     rejoin::store_token(&wanted.data_dir, &token)?;
     // This also moves the certificate with the former id, and the next start completes it after a crash.
-    storage::set_aside_later(&wanted.data_dir, REJOIN_REASON)?;
-    storage::set_aside_if_due(wanted, &name)?;
+    storage::quarantine_at_next_start(&wanted.data_dir, REJOIN_REASON)?;
+    storage::quarantine_if_requested(wanted, &name)?;
     Ok(wanted.data_dir.join(name))
 }
 
@@ -80,13 +80,22 @@ async fn confirm_majority(config: &Config, member: &MemberFile) -> Result<Option
     let pool = Pool::new(build::transport(&config, true)?, local, PeerMetrics::default(), &Handle::current());
     let now_ms = Clock::start().wall().as_millis();
     let what = format!("node {node_id}: {REJOIN_REASON}");
-    let row = AuditEvent { time_ms: now_ms, event: EVENT, who: &member.name, from: "", what: &what, outcome: "ok" };
+    let row = AuditEvent {
+        time_ms: now_ms,
+        event: EVENT,
+        client: &member.name,
+        client_address: "",
+        target: &what,
+        outcome: "ok",
+    };
     let leader = commit(&pool, &addresses, row).await?;
-    let Some(pin) = member.pin else { return Ok(None) };
+    let Some(ca_pin) = member.pin else { return Ok(None) };
     let contacts = rejoin::contacts(&leader, addresses.into_iter());
-    let token = token::generate(Purpose::Join { pin }, contacts, &SystemRandom::new())?;
+    let token = token::generate(Purpose::Join { ca_pin }, contacts, &SystemRandom::new())?;
     let create = rejoin::token_command(&token, &member.name, member.stays_learner, now_ms);
-    propose_at(&pool, &leader, &create, RESPONSE_TIMEOUT).await.map_err(|why| SetAsideError::NoToken { why })?;
+    propose_at_address(&pool, &leader, &create, RESPONSE_TIMEOUT)
+        .await
+        .map_err(|why| SetAsideError::NoToken { why })?;
     Ok(Some(token))
 }
 
@@ -97,7 +106,7 @@ async fn commit(pool: &Pool, addresses: &BTreeSet<String>, row: AuditEvent<'_>) 
     loop {
         let mut replies = Vec::new();
         for address in addresses {
-            match propose_at(pool, address, &rows, RESPONSE_TIMEOUT).await {
+            match propose_at_address(pool, address, &rows, RESPONSE_TIMEOUT).await {
                 Ok(()) => return Ok(address.clone()),
                 Err(why) => replies.push(format!("{address}: {why}")),
             }

@@ -1,7 +1,7 @@
 //! Warnings and advice for a data directory that has another owner or cannot be opened.
 
 use crate::storage::OpenError;
-use konsul_api::error::causes;
+use konsul_api::error::error_and_causes;
 use rustix::process::geteuid;
 use std::error::Error;
 use std::io;
@@ -44,7 +44,8 @@ fn archives(dir: &Path, depth: usize) -> Vec<PathBuf> {
 
 /// Returns advice for a directory that cannot be opened, to be appended to the error.
 pub(super) fn advice(dir: &Path, error: &(dyn Error + 'static)) -> String {
-    let kind = causes(error).filter_map(|error| error.downcast_ref::<io::Error>()).last().map(io::Error::kind);
+    let kind =
+        error_and_causes(error).filter_map(|error| error.downcast_ref::<io::Error>()).last().map(io::Error::kind);
     if error.downcast_ref::<OpenError>().is_some_and(OpenError::is_damage) {
         let backup = newest_backup(dir).map_or_else(String::new, |file| format!(", {}", file.display()));
         let dir = dir.display();

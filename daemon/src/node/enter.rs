@@ -114,7 +114,7 @@ impl Node {
                     if me.may_form { "run `konsulctl cluster init` on this host to form one, or " } else { "run " };
                 tracing::info!("this node is not in a cluster yet: {init}`konsulctl cluster join -` to join one");
                 // Only an operator can continue from here, and may need the start to be complete: systemd must regard the node as ready.
-                self.supervisor.ready_for_operator();
+                self.supervisor.force_ready_for_operator();
                 requests.next().await
             }
         };
@@ -146,7 +146,7 @@ impl Node {
         match timeout(limit, &mut joined).await {
             Ok(joined) => joined,
             Err(_elapsed) => {
-                self.supervisor.ready_for_operator();
+                self.supervisor.force_ready_for_operator();
                 joined.await
             }
         }
@@ -168,7 +168,7 @@ impl Node {
         datacenter::store(&self.config, &reported).map_err(|error| failed(&error))?;
         durable::write(&build::address_file(&self.config), rpc.as_bytes()).map_err(|error| failed(&error))?;
         let tls = self.transport.tls().expect("a cluster that is entered is encrypted");
-        tls.replace(&material).map_err(|error| failed(&error))?;
+        tls.replace_credentials(&material).map_err(|error| failed(&error))?;
         let member = self.storage.become_member(identity.clone());
         member.await.map_err(|error| failed(&error))?;
         let files = IdentityFiles::in_data_dir(&self.config.storage.data_dir);

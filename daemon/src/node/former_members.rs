@@ -65,7 +65,7 @@ impl FormerMembers {
         let Some((before, index)) = record else { return Ok(()) };
         let (members, now_ms) = (self.consensus.status().members, self.clock.wall().as_millis());
         let is_recent = now_ms.saturating_sub(before.time_ms) < SEARCH_MS_MAX;
-        let is_back = |former: &FormerMember| members.iter().any(|member| member.peer.info.rpc == former.rpc);
+        let is_back = |former: &FormerMember| members.iter().any(|member| member.peer.info.peer_address == former.rpc);
         let mut after = before.clone();
         after.former.retain(|former| !is_back(former));
         let requested: Vec<&mut FormerMember> =

@@ -147,12 +147,12 @@ impl Handler {
 }
 
 impl PeerHandler for Handler {
-    fn local(&self) -> LocalIdentity {
+    fn local_identity(&self) -> LocalIdentity {
         LocalIdentity::clone(&self.local.load())
     }
 
-    fn disks(&self) -> Option<&DiskStates> {
-        self.consensus.get().map(Consensus::disks)
+    fn disk_states(&self) -> Option<&DiskStates> {
+        self.consensus.get().map(Consensus::peer_disk_states)
     }
 
     fn id_status(&self, node_id: u64) -> NodeIdStatus {
@@ -173,39 +173,44 @@ impl PeerHandler for Handler {
         request: AppendEntriesRequest,
         leader: QuorumStatus,
     ) -> Result<AppendEntriesResponse, String> {
-        self.member()?.server().append(request, leader).await
+        self.member()?.peer_server().append(request, leader).await
     }
 
     async fn vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        self.member()?.server().vote(request).await
+        self.member()?.peer_server().vote(request).await
     }
 
     async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        self.member()?.server().pre_vote(request).await
+        self.member()?.peer_server().pre_vote(request).await
     }
 
     async fn transfer_leader(&self, request: TransferLeaderRequest) -> Result<TransferLeaderResponse, String> {
-        self.member()?.server().take_over(request).await
+        self.member()?.peer_server().take_over_leadership(request).await
     }
 
     fn snapshot_dir(&self) -> PathBuf {
         self.snapshots.clone()
     }
 
-    async fn snapshot(&self, vote: Vote, meta: SnapshotMeta, file: SnapshotFile) -> Result<SnapshotResponse, String> {
-        self.member()?.server().install(vote, meta, file).await
+    async fn install_snapshot(
+        &self,
+        vote: Vote,
+        meta: SnapshotMeta,
+        file: SnapshotFile,
+    ) -> Result<SnapshotResponse, String> {
+        self.member()?.peer_server().install_snapshot(vote, meta, file).await
     }
 
-    async fn forward(&self, from: PeerIdentity, request: Bytes) -> Bytes {
+    async fn handle_member_request(&self, from: PeerIdentity, request: Bytes) -> Bytes {
         let Ok(consensus) = self.member() else {
             tracing::debug!(peer = from.node_id, "a member sent a request before this node was a member");
             return Bytes::new();
         };
         let asker = RequestingMember { node_id: from.node_id, name: from.name, is_id_certified: from.is_id_certified };
-        consensus.server().respond(asker, request, self.services.get()).await
+        consensus.peer_server().respond(asker, request, self.services.get()).await
     }
 
-    async fn join(&self, from: PeerIdentity, request: Bytes) -> Bytes {
+    async fn handle_join(&self, from: PeerIdentity, request: Bytes) -> Bytes {
         let answer = match JoinRequest::decode(&request) {
             Ok(request) => self.admit(&from, request).await,
             Err(error) => JoinResponse::Refused { why: error.to_string() },
@@ -236,7 +241,7 @@ impl PeerHandler for Handler {
         }
     }
 
-    async fn enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> Bytes {
+    async fn handle_enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> Bytes {
         match self.enroller.get() {
             Some(enroller) => enroller.respond(canonical(from), &exporter, &request).await,
             None => respond_as_newcomer(self.token.load().as_deref(), &self.promise, &exporter, &request),

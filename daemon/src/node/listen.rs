@@ -66,7 +66,7 @@ pub(super) fn passed_sockets() -> Result<PassedSockets, SocketsError> {
 impl Ports {
     pub(super) fn open(config: &Config, mut passed: PassedSockets) -> Result<Ports, NodeError> {
         let mut list = Vec::new();
-        let rpc = passed.tcp(RPC)?;
+        let rpc = passed.take_tcp(RPC)?;
         let (rpc, unserved_rpc) = match config.peer.listen {
             Some(wanted) => (peer_listeners(wanted, rpc, &mut list)?, None),
             None => (Vec::new(), unserved(rpc)?),
@@ -74,11 +74,11 @@ impl Ports {
         if config.http.listen.is_empty() && passed.close(HTTP) > 0 {
             tracing::warn!("a socket for plain HTTP was passed, but http.listen is empty: stop konsul-http.socket");
         }
-        let tcp = adopt_or_bind(HTTP, &config.http.listen, passed.tcp(HTTP)?, &mut list)?;
-        let https = adopt_or_bind(HTTPS, &config.http.https.listen, passed.tcp(HTTPS)?, &mut list)?;
+        let tcp = adopt_or_bind(HTTP, &config.http.listen, passed.take_tcp(HTTP)?, &mut list)?;
+        let https = adopt_or_bind(HTTPS, &config.http.https.listen, passed.take_tcp(HTTPS)?, &mut list)?;
         let issuers = adopt_or_bind(ISSUERS, &config.http.https.issuer_listen, Vec::new(), &mut list)?;
         let dns = dns_sockets(&config.dns, &mut passed, &mut list)?;
-        let (admin, admin_file) = admin_socket(config, passed.unix(ADMIN)?, &mut list)?;
+        let (admin, admin_file) = admin_socket(config, passed.take_unix(ADMIN)?, &mut list)?;
         let http = Listeners { tcp, admin, ..Listeners::default() };
         Ok(Ports { http, https, issuers, dns, rpc, unserved_rpc, list, admin_file })
     }
@@ -183,7 +183,7 @@ fn dns_sockets(
         );
         return Ok(dns::Sockets::default());
     }
-    let (udp, tcp) = (passed.udp(DNS)?, passed.tcp(DNS)?);
+    let (udp, tcp) = (passed.take_udp(DNS)?, passed.take_tcp(DNS)?);
     let is_from_systemd = !udp.is_empty() || !tcp.is_empty();
     let mut sockets = dns::Sockets { udp, tcp };
     if !is_from_systemd {

@@ -41,7 +41,7 @@ impl MemberAddress {
     async fn in_membership(&self) -> Option<SocketAddr> {
         loop {
             if let Some(myself) = self.consensus.member(self.consensus.identity().node_id) {
-                return myself.info.rpc.parse().ok().filter(|stated: &SocketAddr| !stated.ip().is_loopback());
+                return myself.info.peer_address.parse().ok().filter(|stated: &SocketAddr| !stated.ip().is_loopback());
             }
             sleep(MEMBERS_POLL_INTERVAL).await;
         }
@@ -55,7 +55,7 @@ impl MemberAddress {
         if let Some(kept) = spawn_blocking(move || local::first_owned(&known, listen)).await.ok()? {
             return Some(kept);
         }
-        let reached = self.consensus.announcer().reached_addresses().await;
+        let reached = self.consensus.announcer().reachable_member_addresses().await;
         if reached.is_empty() && self.consensus.status().members.len() > 1 {
             return None;
         }
@@ -70,6 +70,6 @@ impl MemberAddress {
         if let Ok(Err(error)) = spawn_blocking(move || durable::write(&file, now.to_string().as_bytes())).await {
             tracing::warn!(error = chain(&error), "cannot store the new address; the next start determines it again");
         }
-        self.consensus.announcer().move_to(&now.to_string()).await;
+        self.consensus.announcer().announce_new_address(&now.to_string()).await;
     }
 }

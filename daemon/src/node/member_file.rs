@@ -93,7 +93,8 @@ impl MemberFileWriter {
     fn current(&self) -> Result<Option<MemberFile>, ClusterCaError> {
         let Identity { cluster_id, node_id, name, epoch, .. } = self.consensus.identity().clone();
         let members = self.consensus.status().members.into_iter().map(|member| member.peer);
-        let others: Vec<String> = members.filter(|peer| peer.id != node_id).map(|peer| peer.info.rpc).collect();
+        let others: Vec<String> =
+            members.filter(|peer| peer.id != node_id).map(|peer| peer.info.peer_address).collect();
         let pin = self.ca.as_ref().map(ClusterCa::pin).transpose()?.flatten();
         let lacks_pin = self.ca.is_some() && pin.is_none();
         if self.consensus.member(node_id).is_none() || lacks_pin {

@@ -2,7 +2,7 @@
 
 use crate::peer::{CallError, ConnectError, HandshakeError, NotSentReason, Pool, RefusedCode};
 use crate::raft::probe_member;
-use konsul_api::error::innermost;
+use konsul_api::error::root_cause_text;
 use konsul_api::recover::{LogPosition, MemberReply};
 use rustls::{AlertDescription, CertificateError};
 use std::error::Error;
@@ -15,12 +15,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Returns the reply of the node at this address.
 pub(super) async fn probe(pool: &Pool, address: &str) -> MemberReply {
     let disk = match probe_member(pool, address, RESPONSE_TIMEOUT).await {
-        Ok(peer) => peer.greeting.disk,
+        Ok(peer) => peer.greeting.sender_disk,
         Err(error) => return reply_from_error(&error),
     };
     let Some(disk) = disk else { return MemberReply::Silent("it does not report the end of its log".to_owned()) };
-    let term = disk.last.map_or(0, |last| last.committed_leader_id().term);
-    MemberReply::Runs(LogPosition { term, index: disk.last.map_or(0, |last| last.index) })
+    let term = disk.last_log_id.map_or(0, |last| last.committed_leader_id().term);
+    MemberReply::Runs(LogPosition { term, index: disk.last_log_id.map_or(0, |last| last.index) })
 }
 
 /// Returns what a failed request shows about the member.
@@ -28,15 +28,15 @@ fn reply_from_error(error: &CallError) -> MemberReply {
     if is_expired(error) {
         return MemberReply::Expired;
     }
-    let why = innermost(error);
+    let why = root_cause_text(error);
     let CallError::NotSent { reason: NotSentReason::Connect(cause), .. } = error else {
         return MemberReply::Silent(why);
     };
     match cause.as_ref() {
-        ConnectError::Handshake { source: HandshakeError::Refused { code, .. }, .. } => match code {
-            RefusedCode::Epoch | RefusedCode::Rival => MemberReply::NewerEpoch,
-            RefusedCode::LeftBehind => MemberReply::OlderEpoch,
-            RefusedCode::Retired => MemberReply::Removed,
+        ConnectError::Handshake { source: HandshakeError::RefusedByPeer { code, .. }, .. } => match code {
+            RefusedCode::ClientEpochOutdated | RefusedCode::ConflictingEpochs => MemberReply::NewerEpoch,
+            RefusedCode::ServerEpochOutdated => MemberReply::OlderEpoch,
+            RefusedCode::NodeIdRetired => MemberReply::Removed,
             _not_this_member => MemberReply::Silent(why),
         },
         ConnectError::Connect { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused => {
@@ -44,7 +44,7 @@ fn reply_from_error(error: &CallError) -> MemberReply {
         }
         ConnectError::Connect { .. }
         | ConnectError::ConnectTimedOut { .. }
-        | ConnectError::Lookup { .. }
+        | ConnectError::DnsLookup { .. }
         | ConnectError::NoAddress { .. } => MemberReply::Unreachable(why),
         ConnectError::Handshake { .. }
         | ConnectError::HandshakeTimedOut { .. }

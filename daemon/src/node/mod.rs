@@ -43,7 +43,7 @@ use crate::http::{AdminSocketError, PortKind, TlsPort};
 use crate::metrics::Metrics;
 use crate::peer::{Pool, Transport};
 use crate::raft::{Consensus, StartError, begin_drain};
-use crate::storage::{self, Identity, OpenError, Space, SpaceConfig, Storage, StorageConfig};
+use crate::storage::{self, Identity, OpenError, SpaceConfig, SpaceMonitor, Storage, StorageConfig};
 use crate::systemd::{PassedSockets, SocketsError, Supervisor};
 use crate::telemetry::{chain, events};
 use crate::text_file;
@@ -73,7 +73,7 @@ pub struct Node {
     clock: Clock,
     metrics: Metrics,
     storage: Storage,
-    space: Arc<Space>,
+    space: Arc<SpaceMonitor>,
     transport: Transport,
     passed: PassedSockets,
     supervisor: Supervisor,
@@ -215,7 +215,7 @@ pub enum TokenFileError {
 impl NodeError {
     /// Returns whether the only problem is that this version is too old for the data. A restart does not help then.
     pub fn needs_newer(&self) -> bool {
-        storage::needs_newer(self).is_some()
+        storage::newer_version_reason(self).is_some()
     }
 
     /// Returns whether another program uses a port of this node. That program probably keeps it until it is restarted.
@@ -236,7 +236,7 @@ impl Node {
         let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
         status_sources.connect(&supervisor, &metrics);
         let wanted = storage_config(&config, &mut passed)?;
-        let left_behind = storage::left_behind(&wanted.data_dir);
+        let left_behind = storage::recovery_exclusion_reason(&wanted.data_dir);
         let left_behind =
             left_behind.map_err(|source| NodeError::Marker { data_dir: wanted.data_dir.clone(), source })?;
         if let Some(why) = left_behind {
@@ -251,7 +251,7 @@ impl Node {
         };
         let storage = open_storage(&config, &wanted, &metrics, stop).await?;
         data_dir::warn_if_of_another_user(&wanted.data_dir);
-        if let Some(dir) = storage.dir_to_hold() {
+        if let Some(dir) = storage.open_dir_for_fd_store() {
             supervisor.store_fd(listen::STATE, dir.map_err(|source| NodeError::Witness { source })?);
         }
         if let Some(identity) = &storage.identity
@@ -262,8 +262,9 @@ impl Node {
         }
         let config = member_config(config, &storage)?;
         let mut config = if rejoin::token(&wanted.data_dir)?.is_some() { config.for_joined_node() } else { config };
-        config.peer.listen = config.peer.listen.map(|listen| local::listener(listen, &build::info(&config).rpc));
-        let space = Space::open(space_config, metrics.storage.clone());
+        config.peer.listen =
+            config.peer.listen.map(|listen| local::listener(listen, &build::info(&config).peer_address));
+        let space = SpaceMonitor::open(space_config, metrics.storage.clone());
         let space = Arc::new(space.map_err(|source| NodeError::Space { source })?);
         let transport = build::transport(&config, storage.identity.is_some())?;
         Ok(Node {
@@ -329,7 +330,7 @@ impl Running {
         };
         tokio::select! {
             () = stop.cancelled() => ExitReason::Requested,
-            reason = self.consensus.failure() => match self.consensus.state().version_error() {
+            reason = self.consensus.until_failed() => match self.consensus.state().newer_version_error() {
                 Some(reason) => {
                     let message_id = events::NEWER_NEEDED;
                     tracing::error!(message_id, %reason, "this binary is too old for its cluster and stops; install \
@@ -343,15 +344,15 @@ impl Running {
             },
             reason = self.rejoin.until_due() => rejoins(reason),
             reason = self.rejoin.until_requested() => rejoins(reason),
-            reason = self.consensus.departure() => self.departed(&reason),
+            reason = self.consensus.until_departed() => self.departed(&reason),
         }
     }
 
     /// Logs why this node is no longer a member. A node that was left behind marks its data so that it does not start again. Otherwise
     /// it could serve again while it cannot reach the recovered cluster.
     fn departed(&self, reason: &str) -> ExitReason {
-        if self.consensus.is_left_behind() {
-            if let Err(error) = storage::mark_left_behind(&self.rejoin.data_dir, reason) {
+        if self.consensus.is_excluded_by_recovery() {
+            if let Err(error) = storage::mark_excluded_by_recovery(&self.rejoin.data_dir, reason) {
                 tracing::error!(%error, "cannot record that the cluster continued without this node");
             }
             tracing::error!(%reason, "the cluster continued without this node, which stops; to join again, run `konsulctl \
@@ -380,7 +381,7 @@ impl Running {
 
     /// Stops the parts of the node in order.
     pub async fn drain(mut self) {
-        self.supervisor.stopping();
+        self.supervisor.report_stopping();
         supervise::stopping(&self.supervisor, "transferring leadership");
         // First, while everything still works: pending writes are then forwarded to the new leader and not lost.
         begin_drain(&self.consensus).await;
@@ -420,7 +421,7 @@ fn tls_ports(
             config.client_ca_file = None;
         }
         let tls = ClientTls::open(config, node.cloned()).map_err(|source| NodeError::ClientTls { source })?;
-        tasks.spawn(tls.clone().run(stop.clone()));
+        tasks.spawn(tls.clone().watch_files(stop.clone()));
         ports.push(TlsPort { listeners, tls, serves });
     }
     Ok(ports)
@@ -447,8 +448,8 @@ fn member_config(config: Config, storage: &Storage) -> Result<Config, NodeError>
 /// Returns the storage configuration, with the directory that the service manager has kept open since an earlier process of this
 /// node.
 fn storage_config(config: &Config, passed: &mut PassedSockets) -> Result<StorageConfig, NodeError> {
-    let kept = passed.stored_fds(listen::STATE)?;
-    Ok(StorageConfig { held_fds: kept.into_iter().map(Arc::new).collect(), ..config.storage() })
+    let kept = passed.take_stored_fds(listen::STATE)?;
+    Ok(StorageConfig { held_state_dir_fds: kept.into_iter().map(Arc::new).collect(), ..config.storage() })
 }
 
 /// Opens the storage. If it is damaged beyond repair and a majority has the data, it is moved aside.
@@ -481,17 +482,17 @@ async fn open_storage(
         }
         opened => opened.map_err(failed)?,
     };
-    if let Some(why) = &storage.report.rebuilt {
+    if let Some(why) = &storage.startup_report.rebuild_reason {
         tracing::info!(%why, "the state is rebuilt from the newest snapshot and the log");
     }
-    tracing::info!(log_entries = storage.report.log_entries, "storage verified");
+    tracing::info!(log_entries = storage.startup_report.verified_log_entries, "storage verified");
     Ok(storage)
 }
 
 /// Completes a formation that was interrupted between the first log entry and the command that names the cluster.
 async fn complete_formation(consensus: &Consensus, stop: &CancellationToken) {
-    while consensus.identity().is_founder && !consensus.membership().is_formed() && !stop.is_cancelled() {
-        if let Err(error) = consensus.membership().write_formation().await {
+    while consensus.identity().is_founder && !consensus.membership().is_cluster_formed() && !stop.is_cancelled() {
+        if let Err(error) = consensus.membership().write_cluster_id().await {
             tracing::warn!(%error, "cannot record the formation of the cluster yet");
         }
     }

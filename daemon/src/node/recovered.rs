@@ -6,9 +6,9 @@
 use crate::backup::{RestoreError, keep_for_lost_members, leap_index};
 use crate::cluster::audit::{event, origin};
 use crate::cluster::take_over::TakeOver;
-use crate::raft::{Consensus, Consistency, IndexJumpError, ProposeError, ReadError, continue_beyond};
+use crate::raft::{Consensus, Consistency, IndexJumpError, ProposeError, ReadError, ensure_log_beyond};
 use crate::telemetry::chain;
-use konsul_state::{AuditEvent, Index, StateError, WriteRecord};
+use konsul_state::{AuditEvent, Index, StateError, WriteClusterRecord};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -64,13 +64,13 @@ async fn advance_log(consensus: &Consensus, data_dir: &Path) -> Result<(), Advan
     let (applied, before) = {
         let permit = consensus.permit(Consistency::Leader).await?;
         let view = consensus.view(&permit)?;
-        let record = view.record(KEY)?;
+        let record = view.cluster_record(KEY)?;
         if record.is_some_and(|(moved, _)| moved == epoch) {
             return Ok(());
         }
-        (view.applied()?.get(), record.map_or(0, |(_, index)| index.get()))
+        (view.applied_index()?.get(), record.map_or(0, |(_, index)| index.get()))
     };
-    continue_beyond(consensus, Index::new(applied + 1), leap_index(applied)).await?;
+    ensure_log_beyond(consensus, Index::new(applied + 1), leap_index(applied)).await?;
     keep_for_lost_members(consensus).await?;
     match TakeOver::load(data_dir) {
         Ok(Some(take_over)) if take_over.epoch == consensus.identity().epoch => record(consensus, &take_over).await?,
@@ -80,7 +80,7 @@ async fn advance_log(consensus: &Consensus, data_dir: &Path) -> Result<(), Advan
             tracing::error!(%error, "cannot read the description of the recovery; former members are not watched")
         }
     }
-    consensus.propose(&WriteRecord { key: KEY, value: &epoch, index: before }).await?;
+    consensus.propose(&WriteClusterRecord { key: KEY, value: &epoch, index: before }).await?;
     Ok(())
 }
 
@@ -92,7 +92,8 @@ async fn record(consensus: &Consensus, take_over: &TakeOver) -> Result<(), Advan
     let what = format!("epoch {epoch}, after index {}; excluded members: {}", fork.index, former.len());
     let from = origin("", &consensus.identity().name);
     let (time_ms, event) = (*time_ms, event::CLUSTER_RECOVER);
-    let row = AuditEvent { time_ms, event, who: "offline recovery", from: &from, what: &what, outcome: "ok" };
+    let row =
+        AuditEvent { time_ms, event, client: "offline recovery", client_address: &from, target: &what, outcome: "ok" };
     consensus.propose(&vec![row]).await?;
     Ok(())
 }

@@ -10,7 +10,7 @@ use super::{NodeError, TokenFileError};
 use crate::clock::Clock;
 use crate::cluster::entry_requests::{EnterError, EntryKind, EntryOutcome, EntryRequests};
 use crate::cluster::identity::{ClusterCa, ClusterCaError, IdentityFiles};
-use crate::cluster::token::{self, NoRandomness, Purpose, Token, is_contact};
+use crate::cluster::token::{self, NoRandomness, Purpose, Token, is_contact_address};
 use crate::durable::{self, DurableError};
 use crate::peer::DiskStates;
 use crate::raft::{Consensus, Peer};
@@ -99,9 +99,11 @@ impl Rejoin {
                 requested.reply(Err(EnterError::Busy { activity: "serving as a member".to_owned() }));
                 continue;
             };
-            let token = Token::clone(token).with_contacts(std::mem::take(via));
+            let token = Token::clone(token).prepend_contacts(std::mem::take(via));
             let why = "it joins another cluster";
-            match store_token(&self.data_dir, &token).and_then(|()| storage::set_aside_later(&self.data_dir, why)) {
+            match store_token(&self.data_dir, &token)
+                .and_then(|()| storage::quarantine_at_next_start(&self.data_dir, why))
+            {
                 Ok(()) => {
                     let identity = self.consensus.identity();
                     requested.reply(Ok(EntryOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id }));
@@ -116,26 +118,37 @@ impl Rejoin {
         let identity = self.consensus.identity();
         let (name, now_ms) = (identity.name.as_str(), self.clock.wall().as_millis());
         let what = format!("node {}: its disk was reset to an older state", identity.node_id);
-        let row = AuditEvent { time_ms: now_ms, event: EVENT, who: name, from: "", what: &what, outcome: "ok" };
-        let written = self.consensus.propose_to_any(&vec![row]).await;
+        let row = AuditEvent {
+            time_ms: now_ms,
+            event: EVENT,
+            client: name,
+            client_address: "",
+            target: &what,
+            outcome: "ok",
+        };
+        let written = self.consensus.propose_via_any_member(&vec![row]).await;
         let (leader, _) = written.ok_or(PrepareError::NoLeader)?;
         if let Some(ca) = &self.ca {
             let token = self.token(ca, &leader, now_ms).await?;
             store_token(&self.data_dir, &token)?;
         }
-        storage::set_aside_later(&self.data_dir, how)?;
+        storage::quarantine_at_next_start(&self.data_dir, how)?;
         Ok(())
     }
 
     /// Creates a token that only one node can use: this one.
     async fn token(&self, ca: &ClusterCa, leader: &Peer, now_ms: u64) -> Result<Token, PrepareError> {
-        let pin = ca.pin()?.ok_or(PrepareError::NoCa)?;
+        let ca_pin = ca.pin()?.ok_or(PrepareError::NoCa)?;
         let identity = self.consensus.identity();
         let members = self.consensus.status().members.into_iter().map(|member| member.peer);
-        let others = members.filter(|peer| peer.id != identity.node_id).map(|peer| peer.info.rpc);
-        let token = token::generate(Purpose::Join { pin }, contacts(&leader.info.rpc, others), &SystemRandom::new())?;
+        let others = members.filter(|peer| peer.id != identity.node_id).map(|peer| peer.info.peer_address);
+        let token = token::generate(
+            Purpose::Join { ca_pin },
+            contacts(&leader.info.peer_address, others),
+            &SystemRandom::new(),
+        )?;
         let create = token_command(&token, &identity.name, self.consensus.membership().stays_learner(), now_ms);
-        let (_, created) = self.consensus.propose_to_any(&create).await.ok_or(PrepareError::NoLeader)?;
+        let (_, created) = self.consensus.propose_via_any_member(&create).await.ok_or(PrepareError::NoLeader)?;
         created.map(|()| token).map_err(PrepareError::NoToken)
     }
 }
@@ -143,26 +156,26 @@ impl Rejoin {
 /// Returns the addresses for the token. The leader is the first, because it decides about joins.
 pub(super) fn contacts(leader: &str, others: impl Iterator<Item = String>) -> Vec<String> {
     let all = std::iter::once(leader.to_owned()).chain(others.filter(|rpc| rpc != leader));
-    all.filter(|rpc| is_contact(rpc)).take(CONTACTS_MAX).collect()
+    all.filter(|rpc| is_contact_address(rpc)).take(CONTACTS_MAX).collect()
 }
 
 /// Returns the command that makes the token valid for one join of the node with this name.
 pub(super) fn token_command<'a>(token: &Token, name: &'a str, stays_learner: bool, now_ms: u64) -> CreateJoinToken<'a> {
     CreateJoinToken {
         id: token.id().bytes(),
-        key: token::public_key(token),
+        public_key: token::public_key(token),
         role: if stays_learner { JoinRole::Learner } else { JoinRole::Voter },
         uses_max: 1,
         created_ms: now_ms,
         expires_ms: now_ms.saturating_add(millis(TOKEN_LIFETIME)),
-        by: name,
-        from: "",
+        requested_by: name,
+        client_address: "",
     }
 }
 
 /// Reads the mark of an earlier process. With it, the node neither votes nor answers until it has joined again.
 pub(super) fn restore_fence(data_dir: &Path, disks: &DiskStates) -> Result<(), NodeError> {
-    let noted = storage::disk_rollback(data_dir)
+    let noted = storage::disk_rollback_reason(data_dir)
         .map_err(|source| NodeError::Marker { data_dir: data_dir.to_owned(), source })?;
     noted.into_iter().for_each(|how| disks.record_own_rollback(how));
     Ok(())
@@ -171,7 +184,7 @@ pub(super) fn restore_fence(data_dir: &Path, disks: &DiskStates) -> Result<(), N
 /// Moves the data of this node aside, if an earlier process has marked it.
 pub(super) fn set_aside_if_due(wanted: &StorageConfig) -> Result<(), NodeError> {
     let name = format!("put-back-{}", Clock::start().wall().as_millis());
-    let moved = storage::set_aside_if_due(wanted, &name);
+    let moved = storage::quarantine_if_requested(wanted, &name);
     let moved = moved.map_err(|source| NodeError::Storage { data_dir: wanted.data_dir.clone(), source })?;
     if let Some((aside, why)) = moved {
         let (message_id, moved_to) = (events::DISK_PUT_BACK, aside.display());

@@ -11,7 +11,7 @@ use crate::http::{DefaultTokenError, Host};
 use crate::metrics::{ReloadMetrics, ReloadedPart};
 use crate::shutdown::{ReloadRequests, ReloadSignals};
 use crate::systemd::Supervisor;
-use crate::telemetry::{self, FilterError, chain};
+use crate::telemetry::{self, FilterReloadError, chain};
 use crate::tls::TlsError;
 use std::sync::{Arc, OnceLock};
 use tokio_util::sync::CancellationToken;
@@ -37,7 +37,7 @@ pub(super) enum ReloadError {
     #[error(transparent)]
     DefaultToken(DefaultTokenError),
     #[error("the log")]
-    Log(#[source] FilterError),
+    Log(#[source] FilterReloadError),
 }
 
 /// Connects the agent of this host with the reloader in both directions.
@@ -90,12 +90,12 @@ impl Reloader {
         while let Some(request) = stop.run_until_cancelled(hangups.next()).await {
             // Reading files blocks, so it must not happen on a thread that serves peers.
             let reload = tokio::task::spawn_blocking(move || {
-                self.supervisor.reloading();
+                self.supervisor.report_reloading();
                 let reloaded = self.reload();
                 self.report(&reloaded);
                 let mistakes = self.agent.get().map(HostChecks::reload).unwrap_or_default();
                 // The service manager is notified even if the reload was refused.
-                self.supervisor.reloaded();
+                self.supervisor.report_reloaded();
                 if let Some(response) = request {
                     let lines = reloaded.err().map(|error| chain(&error)).into_iter();
                     let lines: Vec<String> = lines.chain(mistakes.iter().map(ToString::to_string)).collect();
@@ -118,7 +118,7 @@ impl Reloader {
         let fresh = fresh.map_err(ReloadError::Certificates)?;
         let default_token = config.http.default_token().map_err(ReloadError::DefaultToken)?;
         // Everything has been read and is valid. The log filter comes first, because it is the only step that can fail.
-        telemetry::filter(&config.log.filter).map_err(ReloadError::Log)?;
+        telemetry::set_filter(&config.log.filter).map_err(ReloadError::Log)?;
         let certificates = fresh.is_some_and(|(cert_files, (fresh, read))| cert_files.install(fresh, read));
         self.host.default_token.store(default_token.map(Arc::new));
         self.host.limits.set(config.http.limits.clone());

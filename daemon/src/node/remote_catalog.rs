@@ -341,7 +341,7 @@ impl Catalog for RemoteCatalog {
             // A copy would change the services of the first host before the servers notice it. But the checks of a host that clients
             // reach at the address in the catalog are the ones that count, and after a power cut their results are urgent.
             let no_copy = self.upstream.confirmed_original();
-            let is_urgent = || matches!(write, CatalogWrite::Report(_)) && self.has_catalog_address();
+            let is_urgent = || matches!(write, CatalogWrite::ReportCheck(_)) && self.has_catalog_address();
             if !no_copy.initialized() && !is_urgent() {
                 no_copy.get_or_try_init(|| self.confirm_no_copy()).await?;
             }
@@ -351,7 +351,7 @@ impl Catalog for RemoteCatalog {
             let since = match write {
                 // Only all rows show which ones are gone.
                 CatalogWrite::Deregister(_) => String::new(),
-                CatalogWrite::Register(_) | CatalogWrite::Report(_) => {
+                CatalogWrite::Register(_) | CatalogWrite::ReportCheck(_) => {
                     known.since("?").map_err(|error| CatalogError::Failed(error.into()))?
                 }
             };
@@ -382,7 +382,7 @@ impl OwnRows {
         if self.hash.is_none() {
             return Ok(String::new());
         }
-        Ok(format!("{before}since={}", self.rows.newest()?.get()))
+        Ok(format!("{before}since={}", self.rows.newest_modify_index()?.get()))
     }
 }
 
@@ -418,7 +418,7 @@ fn decode_rows(response: &Response<Bytes>, known: &HostRows) -> Result<OwnRows, 
     let hash = hash.ok_or(RowsError::Header { name: HASH })?;
     let mut rows = HostRows::decode(response.body())?;
     if response.headers().contains_key(SINCE) {
-        rows = known.with_changed(rows)?;
+        rows = known.with_changed_rows(rows)?;
         if rows_hash(&rows.encode()) != hash {
             return Err(RowsError::Incomplete);
         }

@@ -40,7 +40,7 @@ impl ServerSearch {
             tokio::select! {
                 request = requests.next() => {
                     let EntryKind::Join { token, via } = &request.kind else { continue };
-                    let joined = self.join(Token::clone(token).with_contacts(via.clone())).await;
+                    let joined = self.join(Token::clone(token).prepend_contacts(via.clone())).await;
                     let has_moved = joined.as_ref().is_ok_and(|joined| joined.cluster_id != self.identity.cluster_id);
                     request.reply(joined);
                     if has_moved {

@@ -30,12 +30,12 @@ use crate::http::{self, Cluster, Host, Joined, Listeners, LiveLimits, WaitingNod
 use crate::issuer::Issuer;
 use crate::metrics::Metrics;
 use crate::peer::{self, Limits, Pool, Transport};
-use crate::raft::{Consensus, Parts};
+use crate::raft::{Consensus, ConsensusInputs};
 use crate::shutdown::ReloadSignals;
 use crate::storage::Identity;
 use crate::systemd::{ReadyCondition, Supervisor};
 use crate::telemetry;
-use konsul_api::epoch::recoveries;
+use konsul_api::epoch::recovery_count;
 use konsul_state::AclWrite;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -135,7 +135,7 @@ impl Node {
     async fn open_ports(&mut self, work: &TaskContext) -> Result<ListeningNode, NodeError> {
         let myself = build::local_identity(&self.config, self.storage.identity.as_ref());
         let pool = Pool::new(self.transport.clone(), myself, self.metrics.peer.clone(), &work.http);
-        rejoin::restore_fence(&self.config.storage.data_dir, pool.disks())?;
+        rejoin::restore_fence(&self.config.storage.data_dir, pool.disk_states())?;
         let snapshots = self.storage.state.store().snapshots().path().to_owned();
         let nobody = build::local_identity(&self.config, None);
         let (agents, from_agents) = mpsc::channel(peer::AGENT_HANDSHAKES_MAX);
@@ -210,7 +210,7 @@ impl Node {
         Ok(match self.config.peer.listen {
             Some(bound) => PeerPort::Open(bound),
             None => PeerPort::Closed {
-                listen: local::listener(self.config.peer.address, &build::info(&self.config).rpc),
+                listen: local::listener(self.config.peer.address, &build::info(&self.config).peer_address),
                 passed: unserved,
                 serve: Box::new(serve),
             },
@@ -249,7 +249,7 @@ impl Node {
             return Ok((identity, requested));
         };
         // The next start must not look like a start that has failed.
-        self.supervisor.ready_for_operator();
+        self.supervisor.force_ready_for_operator();
         enter::reply_entered(requested, &identity);
         Err(NodeError::JoinedDatacenter { name })
     }
@@ -262,10 +262,10 @@ impl Node {
     ) -> Result<Member, NodeError> {
         let Node { config, clock, metrics, storage, space, transport, supervisor, status_sources, .. } = self;
         let known = build::local_identity(&config, Some(&identity));
-        open.pool.become_member(known.clone());
-        metrics.cluster.recovery_epoch.set(u64::from(recoveries(identity.epoch)));
+        open.pool.set_member_identity(known.clone());
+        metrics.cluster.recovery_epoch.set(u64::from(recovery_count(identity.epoch)));
         let form = identity.is_founder && storage.is_empty();
-        let parts = Parts {
+        let parts = ConsensusInputs {
             config: build::raft(&config),
             storage,
             identity,
@@ -316,7 +316,7 @@ impl ListeningNode {
 
 /// Restricts the administration of a new cluster to its hosts, until access control is enabled.
 async fn restrict_admin(consensus: &Consensus, is_hosts_only: bool) {
-    if is_hosts_only && let Err(error) = consensus.propose(&AclWrite::HostsOnly(true)).await {
+    if is_hosts_only && let Err(error) = consensus.propose(&AclWrite::LocalAdminOnly(true)).await {
         let error = telemetry::chain(&error);
         tracing::error!(error, "every client may administer this cluster; run `konsulctl acl administration hosts`");
     }

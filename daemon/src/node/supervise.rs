@@ -4,7 +4,7 @@ use crate::cluster::entry_requests::EntryHandle;
 use crate::cluster::restart_permit;
 use crate::metrics::{Metrics, SecondsGauge, StorageMetrics, SupervisionMetrics};
 use crate::raft::{Consensus, Consistency};
-use crate::systemd::{Description, ReadyCondition, Supervisor, Verdict};
+use crate::systemd::{ReadyCondition, Supervisor, ThreadHealth, UnitStatus};
 use crate::telemetry::{self, events};
 use std::collections::BTreeMap;
 use std::io;
@@ -50,19 +50,19 @@ pub(super) fn start() -> io::Result<(Supervisor, Conditions)> {
 }
 
 /// Logs that the state of a thread has changed.
-fn log(thread: &'static str, verdict: Verdict) {
+fn log(thread: &'static str, verdict: ThreadHealth) {
     match verdict {
-        Verdict::Stalled { since } => {
-            let (message_id, waiting_s) = (events::STALLED, since.as_secs());
+        ThreadHealth::Stalled { duration } => {
+            let (message_id, waiting_s) = (events::STALLED, duration.as_secs());
             tracing::error!(message_id, thread, waiting_s, "a thread makes no progress; the node has to be restarted");
             // The watchdog ends the process next, so the log must be written now.
             telemetry::flush();
         }
-        Verdict::Slow { since } => {
-            let (message_id, waiting_s) = (events::DISK_SLOW, since.as_secs());
+        ThreadHealth::WaitingForDisk { duration } => {
+            let (message_id, waiting_s) = (events::DISK_SLOW, duration.as_secs());
             tracing::warn!(message_id, thread, waiting_s, "the disk is slow: a flush or a read takes seconds");
         }
-        Verdict::Alive => tracing::info!(thread, "the thread makes progress again"),
+        ThreadHealth::Alive => tracing::info!(thread, "the thread makes progress again"),
     }
 }
 
@@ -70,16 +70,16 @@ impl StatusSources {
     /// Connects the supervisor with the description of this node, the log and the metrics.
     pub(super) fn connect(&self, supervisor: &Supervisor, metrics: &Metrics) {
         let (sight, storage, of_threads) = (self.clone(), metrics.storage.clone(), metrics.supervision.clone());
-        supervisor.describe(move || sight.describe(&storage));
+        supervisor.set_status_provider(move || sight.describe(&storage));
         let mut reported = BTreeMap::new();
-        supervisor.observe(move |thread, verdict| {
-            let before = reported.insert(thread, verdict).unwrap_or(Verdict::Alive);
+        supervisor.set_health_observer(move |thread, verdict| {
+            let before = reported.insert(thread, verdict).unwrap_or(ThreadHealth::Alive);
             if discriminant(&before) != discriminant(&verdict) {
                 log(thread, verdict);
             }
             let waiting = match verdict {
-                Verdict::Alive => Duration::ZERO,
-                Verdict::Slow { since } | Verdict::Stalled { since } => since,
+                ThreadHealth::Alive => Duration::ZERO,
+                ThreadHealth::WaitingForDisk { duration } | ThreadHealth::Stalled { duration } => duration,
             };
             of_threads.waiting_seconds.get_or_create(&[("thread", thread)]).set(waiting.as_secs_f64());
         });
@@ -93,20 +93,20 @@ impl StatusSources {
         self.consensus.get_or_init(|| consensus.clone());
     }
 
-    fn describe(&self, storage: &StorageMetrics) -> Description {
+    fn describe(&self, storage: &StorageMetrics) -> UnitStatus {
         let (read, expected) = storage.recovery_progress();
-        let status = match (self.consensus.get(), self.entry_handle.get()) {
+        let text = match (self.consensus.get(), self.entry_handle.get()) {
             _ if read < expected => format!("recovering: {} of {} MB", read >> 20, expected >> 20),
             (Some(consensus), _) => consensus.status().summary(),
             (None, Some(entry_handle)) => format!("not in a cluster yet: {}", entry_handle.activity().description),
             (None, None) => "starting".to_owned(),
         };
         // A fenced node does not recover by waiting: an operator has to act.
-        let waits_for_others = match self.consensus.get() {
-            Some(consensus) => consensus.fenced().is_some(),
+        let waits_for_other_nodes = match self.consensus.get() {
+            Some(consensus) => consensus.fence_reason().is_some(),
             None => self.entry_handle.get().is_some(),
         };
-        Description { status, progress: read, waits_for_others }
+        UnitStatus { text, startup_progress: read, waits_for_other_nodes }
     }
 }
 
@@ -146,13 +146,13 @@ pub(super) async fn catch_up(consensus: Consensus, latch: ReadyCondition, stop: 
 pub(super) async fn end_start_without_leader(consensus: Consensus, supervisor: Supervisor) {
     let mut last_contact = Instant::now();
     while !supervisor.is_ready() {
-        if consensus.leader().is_some() && consensus.fenced().is_none() {
+        if consensus.leader().is_some() && consensus.fence_reason().is_none() {
             last_contact = Instant::now();
         } else if last_contact.elapsed() >= LEADER_TIMEOUT {
             tracing::warn!(
                 "this node cannot catch up with a leader; its start counts as complete, and it continues to wait"
             );
-            supervisor.ready_for_operator();
+            supervisor.force_ready_for_operator();
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -191,5 +191,5 @@ async fn measure_lag(metrics: SupervisionMetrics, runtime: &'static str, interva
 
 /// Shows the current step of the shutdown in the status of the service.
 pub(super) fn stopping(supervisor: &Supervisor, step: &'static str) {
-    supervisor.describe(move || Description { status: format!("stopping: {step}"), ..Description::default() });
+    supervisor.set_status_provider(move || UnitStatus { text: format!("stopping: {step}"), ..UnitStatus::default() });
 }

@@ -7,7 +7,7 @@ pub(crate) mod template;
 use crate::acl::{Caller, Principal};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::prepared_query::{PreparedQuery, ServiceQuery};
-use konsul_state::{Check, CheckStatus, Instance, Pairs, Row, StateError, View};
+use konsul_state::{Check, CheckStatus, Instance, Row, StateError, StringPairs, View};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
@@ -40,7 +40,7 @@ pub(crate) fn stored(row: &Row<konsul_state::PreparedQuery<'_>>) -> Result<Prepa
 pub(crate) fn resolved(name: &str, view: &View) -> Result<PreparedQuery, QueryError> {
     let row = match name.parse::<Uuid>() {
         Ok(id) => view.prepared_query(id.into_bytes())?,
-        Err(_) => view.prepared_query_for(name)?,
+        Err(_) => view.prepared_query_matching(name)?,
     };
     let query = stored(&row.ok_or(QueryError::NotFound)?)?;
     template::rendered(&query, name).map_err(QueryError::Template)
@@ -69,7 +69,7 @@ pub(crate) fn selects(wanted: &ServiceQuery, instance: &Instance<'_>, checks: &[
         Some(unwanted) => !has_tag(unwanted),
         None => has_tag(tag),
     });
-    let has_meta = |found: &Option<Pairs<'_>>, wanted: &Option<BTreeMap<String, String>>| {
+    let has_meta = |found: &Option<StringPairs<'_>>, wanted: &Option<BTreeMap<String, String>>| {
         let found = found.as_deref().unwrap_or_default();
         wanted.iter().flatten().all(|(name, value)| found.contains(&(name, value)))
     };

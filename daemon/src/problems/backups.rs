@@ -1,14 +1,14 @@
 //! Backup jobs that have failed and have not succeeded since, and servers whose `backup.conf` differs from that of the others.
 
 use crate::backup::{FORMER_SERVER, Failure, cluster_destination, former_destination, with_settings};
-use konsul_api::archive::{BackupDestination, BackupKind, BackupServer};
+use konsul_api::archive::{BackupDestination, BackupOperation, MemberBackupSettings};
 use konsul_api::cluster::Member;
 use konsul_api::problems::{Explanation, Problem, Reason, Severity};
 use konsul_state::{StateError, View};
 
 /// Returns one problem for each failure of a member.
-pub(super) fn failed_jobs(failures: Vec<(BackupKind, Failure)>, members: &[Member]) -> Vec<Problem> {
-    let of_member = |(kind, failure): (BackupKind, Failure)| {
+pub(super) fn failed_jobs(failures: Vec<(BackupOperation, Failure)>, members: &[Member]) -> Vec<Problem> {
+    let of_member = |(kind, failure): (BackupOperation, Failure)| {
         if let Some(member) = members.iter().find(|member| member.id == failure.node_id) {
             return Some(problem(kind, failure, &member.name));
         }
@@ -18,18 +18,18 @@ pub(super) fn failed_jobs(failures: Vec<(BackupKind, Failure)>, members: &[Membe
     failures.into_iter().filter_map(of_member).collect()
 }
 
-fn problem(kind: BackupKind, failure: Failure, host: &str) -> Problem {
+fn problem(kind: BackupOperation, failure: Failure, host: &str) -> Problem {
     let text = match kind {
-        BackupKind::Saved => format!("the backup on {host} has failed"),
-        BackupKind::Verified => format!("the test restore of a backup on {host} has failed"),
-        BackupKind::Log => format!("the log is not archived on {host}"),
-        BackupKind::Settings => format!("the file backup.conf on {host} has a mistake"),
+        BackupOperation::Saved => format!("the backup on {host} has failed"),
+        BackupOperation::Verified => format!("the test restore of a backup on {host} has failed"),
+        BackupOperation::Log => format!("the log is not archived on {host}"),
+        BackupOperation::Settings => format!("the file backup.conf on {host} has a mistake"),
     };
     let reason = match kind {
-        BackupKind::Saved => Reason::BackupFailed,
-        BackupKind::Verified => Reason::BackupTestFailed,
-        BackupKind::Log => Reason::LogNotArchived,
-        BackupKind::Settings => Reason::BackupSettingsWrong,
+        BackupOperation::Saved => Reason::BackupFailed,
+        BackupOperation::Verified => Reason::BackupTestFailed,
+        BackupOperation::Log => Reason::LogNotArchived,
+        BackupOperation::Settings => Reason::BackupSettingsWrong,
     };
     Problem {
         name: host.to_owned(),
@@ -37,17 +37,17 @@ fn problem(kind: BackupKind, failure: Failure, host: &str) -> Problem {
         output: failure.cause.clone(),
         since: Some(failure.since_ms),
         explanation: Explanation { cause: failure.cause, ..Explanation::default() },
-        ..Problem::new(format!("backup-{}/{host}", kind.word()), reason, Severity::Warning, text)
+        ..Problem::new(format!("backup-{}/{host}", kind.as_str()), reason, Severity::Warning, text)
     }
 }
 
 /// Compares the settings that the hosts of the members have reported.
 pub(super) fn settings(view: &View, members: &[Member]) -> Result<Vec<Problem>, StateError> {
-    let server = |member: &Member| BackupServer {
+    let server = |member: &Member| MemberBackupSettings {
         id: member.id,
         node: member.name.clone(),
         voter: member.voter,
-        ..BackupServer::default()
+        ..MemberBackupSettings::default()
     };
     let servers = with_settings(view, members.iter().map(server))?;
     let lost = former_destination(view, &servers)?.and_then(|former| lost_destination(&former, &servers));
@@ -55,7 +55,7 @@ pub(super) fn settings(view: &View, members: &[Member]) -> Result<Vec<Problem>, 
 }
 
 /// Returns a problem if the last voter with a configured destination was replaced by voters without one.
-fn lost_destination(former: &BackupDestination, servers: &[BackupServer]) -> Option<Problem> {
+fn lost_destination(former: &BackupDestination, servers: &[MemberBackupSettings]) -> Option<Problem> {
     if cluster_destination(servers).is_some_and(|(present, _)| present.is_configured()) {
         return None;
     }
@@ -65,13 +65,13 @@ fn lost_destination(former: &BackupDestination, servers: &[BackupServer]) -> Opt
     Some(server_problem(voter, "backup-destination-lost", Reason::BackupSettingsWrong, text, cause))
 }
 
-fn differences(servers: &[BackupServer]) -> Vec<Problem> {
+fn differences(servers: &[MemberBackupSettings]) -> Vec<Problem> {
     let of_server =
         |server| [other_destination(server, servers), outdated_log(server), other_receiver(server, servers)];
     servers.iter().flat_map(of_server).flatten().collect()
 }
 
-fn other_destination(server: &BackupServer, servers: &[BackupServer]) -> Option<Problem> {
+fn other_destination(server: &MemberBackupSettings, servers: &[MemberBackupSettings]) -> Option<Problem> {
     let (wanted, model) = cluster_destination(servers).filter(|_| server.voter && !server.settings.own_copy)?;
     let own = match &server.settings.destination {
         Some(own) if own != wanted => format!("saves to {own}"),
@@ -85,7 +85,7 @@ fn other_destination(server: &BackupServer, servers: &[BackupServer]) -> Option<
     Some(server_problem(server, "backup-destination", Reason::BackupSettingsDiffer, text, cause))
 }
 
-fn outdated_log(server: &BackupServer) -> Option<Problem> {
+fn outdated_log(server: &MemberBackupSettings) -> Option<Problem> {
     let both = server.settings.log.as_ref().zip(server.settings.destination.as_ref());
     let (log, daily) = both.filter(|(log, daily)| log != daily)?;
     let text = format!("{} archives the log with earlier settings", server.node);
@@ -93,11 +93,12 @@ fn outdated_log(server: &BackupServer) -> Option<Problem> {
     Some(server_problem(server, "backup-outdated", Reason::BackupSettingsOutdated, text, cause))
 }
 
-fn other_receiver(server: &BackupServer, servers: &[BackupServer]) -> Option<Problem> {
+fn other_receiver(server: &MemberBackupSettings, servers: &[MemberBackupSettings]) -> Option<Problem> {
     let has_one =
-        |one: &&BackupServer| one.voter && one.settings.receiver.as_ref().is_some_and(|hash| !hash.is_empty());
-    let users =
-        |one: &&BackupServer| servers.iter().filter(|other| other.settings.receiver == one.settings.receiver).count();
+        |one: &&MemberBackupSettings| one.voter && one.settings.receiver.as_ref().is_some_and(|hash| !hash.is_empty());
+    let users = |one: &&MemberBackupSettings| {
+        servers.iter().filter(|other| other.settings.receiver == one.settings.receiver).count()
+    };
     // Of several maxima, the last one is returned.
     let model = servers.iter().rev().filter(has_one).max_by_key(users)?;
     let is_known = server.must_report || server.settings.receiver.is_some();
@@ -108,7 +109,13 @@ fn other_receiver(server: &BackupServer, servers: &[BackupServer]) -> Option<Pro
     })
 }
 
-fn server_problem(server: &BackupServer, subject: &str, reason: Reason, text: String, cause: String) -> Problem {
+fn server_problem(
+    server: &MemberBackupSettings,
+    subject: &str,
+    reason: Reason,
+    text: String,
+    cause: String,
+) -> Problem {
     Problem {
         name: server.node.clone(),
         hosts: vec![server.node.clone()],
@@ -147,7 +154,7 @@ mod tests {
                 if id < 3 {
                     server.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
                 }
-                serde_json::from_value::<BackupServer>(server).unwrap()
+                serde_json::from_value::<MemberBackupSettings>(server).unwrap()
             });
             let found: Vec<String> = differences(&servers).into_iter().map(|problem| problem.id).collect();
             let of_host = |host| expected.iter().map(move |subject| format!("{subject}/{host}"));
@@ -171,7 +178,7 @@ mod tests {
     #[test]
     fn a_failed_test_of_the_destination_outlasts_the_server_that_ran_it() {
         let failure = |is_leader_job| Failure { node_id: 9, since_ms: 7, cause: "damaged".to_owned(), is_leader_job };
-        let failures = vec![(BackupKind::Verified, failure(true)), (BackupKind::Verified, failure(false))];
+        let failures = vec![(BackupOperation::Verified, failure(true)), (BackupOperation::Verified, failure(false))];
         let found = failed_jobs(failures, &status(&["alive"], 0, true).members);
         let [one] = found.as_slice() else { panic!("{found:?}") };
         assert_eq!(one.text, "the test restore of a backup on a former server has failed");
@@ -180,7 +187,7 @@ mod tests {
     #[test]
     fn a_failed_job_is_a_problem_while_its_host_is_a_member() {
         let failure = |node_id| Failure { node_id, since_ms: 7, cause: "full".to_owned(), is_leader_job: true };
-        let failures = vec![(BackupKind::Saved, failure(2)), (BackupKind::Log, failure(3))];
+        let failures = vec![(BackupOperation::Saved, failure(2)), (BackupOperation::Log, failure(3))];
         let found = failed_jobs(failures, &status(&["alive", "alive"], 0, true).members);
         let [one] = found.as_slice() else { panic!("{found:?}") };
         assert_eq!((one.id.as_str(), one.text.as_str()), ("backup-saved/n2", "the backup on n2 has failed"));

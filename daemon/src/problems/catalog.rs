@@ -92,7 +92,7 @@ pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, S
             hosts.entry(check.node.to_ascii_lowercase()).or_default().push(check);
             continue;
         }
-        let since = view.status_since(check)?;
+        let since = view.status_changed_ms(check)?;
         let maintenance = is_maintenance(check).then(|| Problem { since, ..maintenance_problem(check) });
         let cause = if maintenance.is_some() { Cause::Maintenance } else { Cause::Own(check.output) };
         let explained_by = maintenance.as_ref().map(|problem| problem.id.clone());
@@ -103,7 +103,7 @@ pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, S
         let maintenance = checks.iter().find(|check| is_maintenance(check));
         let first = maintenance.unwrap_or(&checks[0]);
         let host = first.node;
-        let since = view.status_since(first)?;
+        let since = view.status_changed_ms(first)?;
         let on_host = view.services_of_node(host)?;
         let is_member = members.iter().any(|member| member.name.eq_ignore_ascii_case(host));
         let is_silent_member = is_member && checks.iter().any(|check| check.id == SERF_HEALTH);
@@ -221,10 +221,10 @@ fn shortened(output: &str) -> String {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::storage::Scratch;
+    use crate::storage::ScratchState;
     use konsul_state::{
-        CatalogWrite, CheckStatus, Command, FormCluster, Index, KvWrite, Node, Outcome, Registration, Times,
-        VERSION_MAX, stamp,
+        CatalogWrite, CheckStatus, Command, CommandTimes, FormCluster, Index, KvWrite, Node, Outcome, Registration,
+        VERSION_MAX, prepend_times,
     };
 
     /// A critical check.
@@ -239,8 +239,12 @@ pub(super) mod tests {
     }
 
     /// Creates a state with instances, given as host and service, and critical checks since this time.
-    pub(in crate::problems) fn state(instances: &[(&str, &str)], critical: &[Failing<'_>], since_ms: u64) -> Scratch {
-        let scratch = Scratch::create(&std::env::temp_dir()).unwrap();
+    pub(in crate::problems) fn state(
+        instances: &[(&str, &str)],
+        critical: &[Failing<'_>],
+        since_ms: u64,
+    ) -> ScratchState {
+        let scratch = ScratchState::create(&std::env::temp_dir()).unwrap();
         let mut commands = vec![Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_MAX })];
         for (host, name) in instances {
             let service = konsul_state::Service { id: name, name, ..konsul_state::Service::default() };
@@ -256,18 +260,18 @@ pub(super) mod tests {
         scratch
     }
 
-    pub(in crate::problems) fn put(scratch: &Scratch, key: &str, value: &[u8]) {
+    pub(in crate::problems) fn put(scratch: &ScratchState, key: &str, value: &[u8]) {
         apply(scratch, vec![Command::Kv(KvWrite::Set { key: key.as_bytes(), value, flags: 0 })], 1);
     }
 
-    fn apply(scratch: &Scratch, commands: Vec<Command<'_>>, now_ms: u64) {
-        let times = Times { wall_ms: now_ms, ..Times::default() };
-        let next = scratch.store().view().unwrap().applied().unwrap().get() + 1;
+    fn apply(scratch: &ScratchState, commands: Vec<Command<'_>>, now_ms: u64) {
+        let times = CommandTimes { wall_ms: now_ms, ..CommandTimes::default() };
+        let next = scratch.store().view().unwrap().applied_index().unwrap().get() + 1;
         let mut batch = scratch.store().batch().unwrap();
         for (index, command) in (next..).zip(commands) {
             let mut bytes = Vec::new();
             command.encode(&mut bytes);
-            let outcome = batch.apply(Index::new(index), &stamp(times, &bytes)).unwrap();
+            let outcome = batch.apply(Index::new(index), &prepend_times(times, &bytes)).unwrap();
             assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
         }
         batch.commit().unwrap();

@@ -152,7 +152,7 @@ struct Message {
     time: u64,
 }
 
-/// `record`: the value of the key [`konsul_api::kv::NOTIFICATIONS`]. The notifier itself reports a value that it cannot read.
+/// `record`: the value of the key [`konsul_api::kv::NOTIFICATIONS_KEY`]. The notifier itself reports a value that it cannot read.
 pub(super) fn messages(record: &[u8], now_ms: u64) -> Option<Problem> {
     let NotifierQueue { queue } = serde_json::from_slice(record).ok()?;
     let first = queue.first().filter(|first| now_ms.saturating_sub(first.time) > MESSAGE_MS_MAX)?;
@@ -173,7 +173,7 @@ impl Certificates {
         let stored = status.ca.as_ref().and_then(|ca| ca.stored().ok().flatten());
         let ca_ms = stored.and_then(|stored| {
             let active = stored.record.generations().iter().find(|generation| generation.stage == Stage::Active)?;
-            CertInfo::of(&active.certificate).ok().map(|facts| facts.validity.not_after_ms)
+            CertInfo::parse(&active.certificate).ok().map(|facts| facts.validity.not_after_ms)
         });
         let own_ms = status.certificate().map(|own| own.facts.validity.not_after_ms);
         Certificates { own_ms, ca_ms }

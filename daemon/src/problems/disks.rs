@@ -26,7 +26,7 @@ pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BT
             // No member makes progress without a leader.
             MemberFault::NoProgress(_) if status.leader.is_none() => continue,
             MemberFault::NoProgress(progress) => {
-                let cause = progress.stall().unwrap_or_default();
+                let cause = progress.stall_description().unwrap_or_default();
                 (format!("the member {name} does not keep up"), "wait", cause, Reason::NoProgress)
             }
         };

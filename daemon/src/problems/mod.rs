@@ -22,7 +22,7 @@ use crate::cluster::datacenter::MemberDatacenter;
 use crate::raft::MemberFault;
 use cluster::Times;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
-use konsul_api::kv::NOTIFICATIONS;
+use konsul_api::kv::NOTIFICATIONS_KEY;
 use konsul_api::number::to_u64;
 use konsul_api::problems::{ClusterSummary, HiddenScope, Problem, ProblemKind, Problems, Reason};
 use konsul_state::{Level, Resource, StateError, View};
@@ -98,8 +98,8 @@ pub(crate) fn reasons(view: &View, facts: &Facts) -> Result<Vec<Reason>, StateEr
 fn all_problems(view: &View, facts: &Facts, reported: &LastReports) -> Result<Vec<Problem>, StateError> {
     let Facts { status, certificates, now_ms, .. } = facts;
     let catalog = catalog::find(view, &status.members)?;
-    let times = Times { now_ms: *now_ms, cluster_age_ms: view.times()?.cluster_ms };
-    let (notifications, _) = view.kv_get(NOTIFICATIONS.as_bytes())?;
+    let times = Times { now_ms: *now_ms, cluster_age_ms: view.last_command_times()?.cluster_ms };
+    let (notifications, _) = view.kv_get(NOTIFICATIONS_KEY.as_bytes())?;
     let mut found = catalog.problems;
     found.extend(cluster::members(status, &catalog.maintained, &facts.learners, *now_ms));
     disks::name(&mut found, status, &facts.disks);
@@ -152,7 +152,7 @@ fn hidden(guard: &Guard) -> Vec<HiddenScope> {
             Visibility::Part => format!("some {all}"),
             Visibility::Nothing => all.to_owned(),
         };
-        Some(HiddenScope { what, right: format!("{}:read", resource.word()) })
+        Some(HiddenScope { what, right: format!("{}:read", resource.keyword()) })
     };
     let cluster = of(Resource::Operator, "backups, certificates and the leader");
     of(Resource::Service, SERVICES).into_iter().chain(of(Resource::Node, "hosts")).chain(cluster).collect()

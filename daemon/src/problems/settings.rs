@@ -1,7 +1,7 @@
 //! Hosts that work, but whose configuration is wrong.
 
 use crate::cluster::datacenter::MemberDatacenter;
-use konsul_api::catalog::DEFINITIONS_CHECK;
+use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
 use konsul_api::problems::{Explanation, Problem, Reason, Severity};
 use konsul_state::{Origin, StateError, View};
 
@@ -10,7 +10,9 @@ pub(super) fn ignored_files(view: &View) -> Result<Vec<Problem>, StateError> {
     let mut found = Vec::new();
     for node in view.nodes()? {
         let host = node.value.name;
-        let Some(row) = view.check(host, DEFINITIONS_CHECK)?.filter(|row| row.value.origin == Origin::File) else {
+        let Some(row) =
+            view.check(host, DEFINITION_ERRORS_CHECK_ID)?.filter(|row| row.value.origin == Origin::ConfigFile)
+        else {
             continue;
         };
         let explanation = Explanation {
@@ -19,7 +21,7 @@ pub(super) fn ignored_files(view: &View) -> Result<Vec<Problem>, StateError> {
         };
         let problem = host_problem(
             host,
-            DEFINITIONS_CHECK,
+            DEFINITION_ERRORS_CHECK_ID,
             Reason::DefinitionsIgnored,
             format!("{host} ignores a file with service definitions"),
         );

@@ -68,7 +68,7 @@ fn response_to(situation: &Situation<'_>) -> Problems {
     let state = state(instances, failing, since_ms);
     if let Some(age_ms) = situation.message_age_ms {
         let record = serde_json::json!({ "queue": [{ "id": "1", "time": NOW_MS - age_ms }] });
-        put(&state, NOTIFICATIONS, record.to_string().as_bytes());
+        put(&state, NOTIFICATIONS_KEY, record.to_string().as_bytes());
     }
     let view = state.store().view().unwrap();
     let guard = situation.reads.map_or(Guard::ALLOW_ALL, |reads| {

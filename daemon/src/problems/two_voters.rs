@@ -9,7 +9,7 @@ use crate::telemetry::chain;
 use konsul_api::cluster::ClusterStatus;
 use konsul_api::problems::{Problem, Reason, Severity};
 use konsul_api::time::millis;
-use konsul_state::{StateError, View, WriteRecord, decode_versioned, encode_versioned};
+use konsul_state::{StateError, View, WriteClusterRecord, decode_versioned, encode_versioned};
 use std::time::{Duration, Instant};
 
 /// The record has the time since which there are two voters, in milliseconds since 1970. Otherwise it is empty or absent.
@@ -29,9 +29,9 @@ enum RecordError {
 
 /// Returns the recorded time, and the index of the record.
 pub(super) fn recorded(view: &View) -> Result<(Option<u64>, u64), StateError> {
-    let Some((record, index)) = view.record(KEY)? else { return Ok((None, 0)) };
+    let Some((record, index)) = view.cluster_record(KEY)? else { return Ok((None, 0)) };
     let since_ms = (!record.is_empty()).then(|| decode_versioned(VERSION, "two voters", record)).transpose();
-    Ok((since_ms.map_err(|source| StateError::Record { table: "records", source })?, index.get()))
+    Ok((since_ms.map_err(|source| StateError::DamagedRecord { table: "records", source })?, index.get()))
 }
 
 /// `since`: the recorded time. The voters are counted again, because a leader of an older version does not clear the record.
@@ -47,7 +47,7 @@ pub(crate) async fn record_two_voters(consensus: Consensus, clock: Clock) {
     let mut two_since: Option<Instant> = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let voters = consensus.status().members.iter().filter(|member| member.voter).count();
+        let voters = consensus.status().members.iter().filter(|member| member.is_voter).count();
         two_since = (voters == 2).then(|| two_since.unwrap_or_else(Instant::now));
         let observed = two_since.map(|since| since.elapsed());
         if consensus.leading_term().is_some()
@@ -63,7 +63,7 @@ async fn update(consensus: &Consensus, observed: Option<Duration>, now_ms: u64) 
     let after = since_ms(before, observed, now_ms);
     if after != before {
         let value = after.map(|since_ms| encode_versioned(VERSION, &since_ms)).unwrap_or_default();
-        consensus.propose(&WriteRecord { key: KEY, value: &value, index }).await?;
+        consensus.propose(&WriteClusterRecord { key: KEY, value: &value, index }).await?;
     }
     Ok(())
 }

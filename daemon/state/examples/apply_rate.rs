@@ -68,7 +68,7 @@ fn apply(store: &Store, first: u64, writes: u64, key: impl Fn(u64) -> Vec<u8>) -
             batch.apply(Index::new(index), &command)?;
             index += 1;
         }
-        batch.set_position(Index::new(index - 1), &index.to_le_bytes(), None)?;
+        batch.set_raft_position(Index::new(index - 1), &index.to_le_bytes(), None)?;
         batch.commit()?;
     }
     Ok(())

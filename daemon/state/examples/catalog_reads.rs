@@ -4,8 +4,8 @@
 
 use heed::{EnvFlags, EnvOpenOptions};
 use konsul_state::{
-    CatalogWrite, Check, CheckStatus, Command, FormCluster, Index, Node, Registration, Service, StateError, Store,
-    Times, VERSION_OF_SESSIONS, stamp,
+    CatalogWrite, Check, CheckStatus, Command, CommandTimes, FormCluster, Index, Node, Registration, Service,
+    StateError, Store, VERSION_OF_SESSIONS, prepend_times,
 };
 use std::error::Error;
 use std::time::Instant;
@@ -75,7 +75,7 @@ fn apply(store: &Store, index: &mut u64, commands: &[Command<'_>]) -> Result<(),
         *index += 1;
         let mut encoded = Vec::new();
         command.encode(&mut encoded);
-        batch.apply(Index::new(*index), &stamp(Times { wall_ms: 1, cluster_ms: *index }, &encoded))?;
+        batch.apply(Index::new(*index), &prepend_times(CommandTimes { wall_ms: 1, cluster_ms: *index }, &encoded))?;
     }
     batch.commit().map(drop)
 }

@@ -1,9 +1,9 @@
 //! Agents: hosts that use the cluster without being members. Such a host belongs to the cluster as long as it has a row here.
 
-use crate::audit::{self, AuditEvent, text_refusal};
+use crate::audit::{self, AuditEvent, invalid_text_reason};
 use crate::catalog::remove_node;
 use crate::fields::fields;
-use crate::proposal::{LogCommand, proposal, written};
+use crate::proposal::{LogCommand, expect_written, proposal};
 use crate::rows::{self, Row};
 use crate::schema::AGENTS;
 use crate::version::VERSION_OF_AGENTS;
@@ -16,18 +16,18 @@ pub struct AgentHost<'a> {
     /// The name of the host.
     pub name: &'a str,
     /// SHA-256 of its public key (SPKI).
-    pub spki: [u8; 32],
+    pub spki_hash: [u8; 32],
     /// The address of the host when it joined, in the same form as in a [`crate::JoinTokenUse`].
-    pub from: &'a str,
+    pub join_address: &'a str,
     /// The id of the token with which it joined.
-    pub token: [u8; 8],
+    pub join_token_id: [u8; 8],
     /// The time at which it joined, in milliseconds since 1970.
     pub joined_ms: u64,
     /// Whether the host belongs to an autoscaling group, and is removed after a long silence. The token may be deleted before the host.
     pub is_autoscaled: bool,
 }
 
-fields!(AgentHost<'a> { name, spki, from, token, joined_ms, is_autoscaled });
+fields!(AgentHost<'a> { name, spki_hash, join_address, join_token_id, joined_ms, is_autoscaled });
 
 /// Removes a host with an agent, together with its services, checks and sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,20 +37,20 @@ pub struct RemoveAgent<'a> {
     /// The time of the removal, in milliseconds since 1970.
     pub now_ms: u64,
     /// The client that requested the removal.
-    pub by: &'a str,
+    pub requested_by: &'a str,
     /// The address of that client.
-    pub from: &'a str,
+    pub client_address: &'a str,
 }
 
-fields!(RemoveAgent<'a> { name, now_ms, by, from });
+fields!(RemoveAgent<'a> { name, now_ms, requested_by, client_address });
 
 // The outcome is whether the host existed.
-proposal!(RemoveAgent<'_>: 33, "agent_remove", since VERSION_OF_AGENTS, written -> bool);
+proposal!(RemoveAgent<'_>: 33, "agent_remove", since VERSION_OF_AGENTS, expect_written -> bool);
 
 impl<'a> LogCommand<'a> for RemoveAgent<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        let RemoveAgent { name, now_ms, by, from } = *self;
-        if let Some(why) = text_refusal([by, from]) {
+        let RemoveAgent { name, now_ms, requested_by, client_address } = *self;
+        if let Some(why) = invalid_text_reason([requested_by, client_address]) {
             return Ok(Outcome::Refused(why));
         }
         let key = rows::key(&[name]);
@@ -60,7 +60,14 @@ impl<'a> LogCommand<'a> for RemoveAgent<'a> {
         w.delete(AGENTS, &key)?;
         remove_node(w, index, name)?;
         let what = format!("agent {name}");
-        let event = AuditEvent { time_ms: now_ms, event: "agent.remove", who: by, from, what: &what, outcome: "ok" };
+        let event = AuditEvent {
+            time_ms: now_ms,
+            event: "agent.remove",
+            client: requested_by,
+            client_address,
+            target: &what,
+            outcome: "ok",
+        };
         audit::append(w, index, &[event])?;
         Ok(Outcome::Written(true))
     }
@@ -69,7 +76,7 @@ impl<'a> LogCommand<'a> for RemoveAgent<'a> {
 /// Whether a host with this name and this key has joined.
 pub(crate) fn has_joined(w: &Writes<'_>, name: &str, spki: &[u8; 32]) -> Result<bool, StateError> {
     let known = rows::get::<AgentHost<'_>>(&w.tables, &w.txn, AGENTS, &rows::key(&[name]))?;
-    Ok(known.is_some_and(|known| known.value.spki == *spki))
+    Ok(known.is_some_and(|known| known.value.spki_hash == *spki))
 }
 
 /// Adds a host. An earlier host with its name and another key is removed from the catalog, so that the new one begins without services.

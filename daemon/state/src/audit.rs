@@ -5,9 +5,9 @@
 
 use crate::codec::{DecodeError, Reader};
 use crate::fields::{decode_versioned, encode_versioned, fields};
-use crate::proposal::{LogCommand, done, proposal, written};
+use crate::proposal::{LogCommand, expect_no_result, expect_written, proposal};
 use crate::schema::AUDIT;
-use crate::table::Pair;
+use crate::table::KeyAndValue;
 use crate::version::{VERSION_MIN, VERSION_OF_SESSIONS};
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError, View};
@@ -16,7 +16,7 @@ use std::ops::Bound;
 /// The largest number of rows. The oldest ones are deleted first. A row has about 200 bytes.
 pub const AUDIT_ROWS_MAX: u64 = 10_000;
 /// The largest number of events in one command.
-pub const AUDIT_EVENTS_MAX: usize = 256;
+pub const AUDIT_BATCH_EVENTS_MAX: usize = 256;
 /// The longest text of an event, in bytes.
 pub const AUDIT_TEXT_BYTES_MAX: usize = 512;
 
@@ -40,22 +40,22 @@ pub struct AuditEvent<'a> {
     /// The kind of event, such as `token.create`.
     pub event: &'a str,
     /// The client that performed or tried the action.
-    pub who: &'a str,
+    pub client: &'a str,
     /// The address of the client.
-    pub from: &'a str,
+    pub client_address: &'a str,
     /// The object of the action.
-    pub what: &'a str,
+    pub target: &'a str,
     /// The result: `ok`, or `refused: ` followed by the reason.
     pub outcome: &'a str,
 }
 
 impl<'a> AuditEvent<'a> {
-    fn texts(&self) -> [&'a str; 5] {
-        [self.event, self.who, self.from, self.what, self.outcome]
+    fn text_fields(&self) -> [&'a str; 5] {
+        [self.event, self.client, self.client_address, self.target, self.outcome]
     }
 }
 
-fields!(AuditEvent<'a> { time_ms, event, who, from, what, outcome });
+fields!(AuditEvent<'a> { time_ms, event, client, client_address, target, outcome });
 
 /// One row of the audit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,31 +74,32 @@ impl AuditId {
         key
     }
 
-    fn of_key(key: &[u8]) -> Result<AuditId, DecodeError> {
+    fn from_key(key: &[u8]) -> Result<AuditId, DecodeError> {
         let mut from = Reader::new(key);
         let index = u64::from_be_bytes(from.array("audit index")?);
         let seq = u16::from_be_bytes(from.array("audit number")?);
-        from.end("audit key")?;
+        from.expect_end("audit key")?;
         Ok(AuditId { index, seq })
     }
 }
 
 /// Decodes a row.
 pub(crate) fn decode<'t>(key: &[u8], record: &'t [u8]) -> Result<AuditRow<'t>, DecodeError> {
-    let id = AuditId::of_key(key)?;
+    let id = AuditId::from_key(key)?;
     let event = decode_versioned(RECORD_VERSION, "audit record", record)?;
     Ok(AuditRow { id, event })
 }
 
 // Adds rows to the audit. Some other commands add their own rows.
-proposal!(Vec<AuditEvent<'_>>: 13, "audit", since VERSION_MIN, done -> ());
+proposal!(Vec<AuditEvent<'_>>: 13, "audit", since VERSION_MIN, expect_no_result -> ());
 
 impl<'a> LogCommand<'a> for Vec<AuditEvent<'a>> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        if self.len() > AUDIT_EVENTS_MAX {
-            return Ok(Outcome::Refused(format!("{} events; at most {AUDIT_EVENTS_MAX} at a time", self.len())));
+        if self.len() > AUDIT_BATCH_EVENTS_MAX {
+            return Ok(Outcome::Refused(format!("{} events; at most {AUDIT_BATCH_EVENTS_MAX} at a time", self.len())));
         }
-        if let Some(bytes) = self.iter().flat_map(|e| e.texts()).map(str::len).find(|n| *n > AUDIT_TEXT_BYTES_MAX) {
+        if let Some(bytes) = self.iter().flat_map(|e| e.text_fields()).map(str::len).find(|n| *n > AUDIT_TEXT_BYTES_MAX)
+        {
             let why = format!("a text of an event is {bytes} bytes long; the longest has {AUDIT_TEXT_BYTES_MAX}");
             return Ok(Outcome::Refused(why));
         }
@@ -117,12 +118,12 @@ pub struct PruneAudit {
 fields!(PruneAudit { before_ms });
 
 // The outcome is whether there were any such rows.
-proposal!(PruneAudit: 32, "audit", since VERSION_OF_SESSIONS, written -> bool);
+proposal!(PruneAudit: 32, "audit", since VERSION_OF_SESSIONS, expect_written -> bool);
 
 impl LogCommand<'_> for PruneAudit {
     fn apply(&self, w: &mut Writes<'_>, _: Index) -> Result<Outcome, StateError> {
         let mut old = Vec::new();
-        for record in w.tables.at(AUDIT).under(&w.txn, &[])? {
+        for record in w.tables.at(AUDIT).scan_prefix(&w.txn, &[])? {
             let (key, record) = record?;
             if decode(key, record).map_err(|e| AUDIT.damaged(e))?.event.time_ms < self.before_ms {
                 old.push(key.to_vec());
@@ -156,18 +157,18 @@ pub(crate) fn append(w: &mut Writes<'_>, index: Index, events: &[AuditEvent<'_>]
 }
 
 /// Returns the reason why texts of another command cannot be added to the audit; `None`: they can.
-pub(crate) fn text_refusal(texts: [&str; 2]) -> Option<String> {
+pub(crate) fn invalid_text_reason(texts: [&str; 2]) -> Option<String> {
     let long = texts.iter().find(|text| text.len() > AUDIT_TEXT_BYTES_MAX)?;
     Some(format!("a text of {} bytes; the longest has {AUDIT_TEXT_BYTES_MAX}", long.len()))
 }
 
 fn next_seq(w: &Writes<'_>, index: Index) -> Result<Option<u16>, StateError> {
     let Some((key, _)) = w.tables.at(AUDIT).last(&w.txn)? else { return Ok(Some(0)) };
-    let last = AuditId::of_key(key).map_err(|e| AUDIT.damaged(e))?;
+    let last = AuditId::from_key(key).map_err(|e| AUDIT.damaged(e))?;
     Ok(if last.index == index.get() { last.seq.checked_add(1) } else { Some(0) })
 }
 
-fn row(record: Result<Pair<'_>, StateError>) -> Result<AuditRow<'_>, StateError> {
+fn decode_scanned_row(record: Result<KeyAndValue<'_>, StateError>) -> Result<AuditRow<'_>, StateError> {
     let (key, value) = record?;
     decode(key, value).map_err(|e| AUDIT.damaged(e))
 }
@@ -177,9 +178,13 @@ impl View {
     pub fn audit(&self, after: Option<AuditId>, limit: usize) -> Result<Vec<AuditRow<'_>>, StateError> {
         let table = self.store.tables.at(AUDIT);
         if let Some(after) = after {
-            return table.under_after(&self.txn, &[], Some(after.key().as_slice()))?.take(limit).map(row).collect();
+            return table
+                .scan_prefix_after(&self.txn, &[], Some(after.key().as_slice()))?
+                .take(limit)
+                .map(decode_scanned_row)
+                .collect();
         }
-        let newest = table.backwards_from(&self.txn, Bound::Unbounded)?.take(limit).map(row);
+        let newest = table.backwards_from(&self.txn, Bound::Unbounded)?.take(limit).map(decode_scanned_row);
         let mut newest = newest.collect::<Result<Vec<_>, _>>()?;
         newest.reverse();
         Ok(newest)

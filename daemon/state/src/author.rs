@@ -11,9 +11,9 @@ pub enum Author<'a> {
     /// The holder of an access token, by accessor.
     Token([u8; 16]),
     /// A process on a member's admin socket, by user id.
-    User(u32),
+    UnixUser(u32),
     /// A client without a token, by the name of the host that received its request.
-    Node(&'a str),
+    AnonymousViaNode(&'a str),
     /// A restore from an archive.
     Restore,
 }
@@ -23,11 +23,11 @@ pub enum Author<'a> {
 pub enum KeepHistory {
     /// They are kept within the bounds of the history.
     #[default]
-    Usual,
+    BestEffort,
     /// The command is refused if the history cannot keep them.
     Required,
     /// They are not kept, because the command is a part of a change that is too large for the history.
-    Nothing,
+    Never,
 }
 
 /// The author of a command, and what the command asks of the history.
@@ -36,9 +36,9 @@ pub struct Attribution<'a> {
     /// The author.
     pub author: Author<'a>,
     /// Whether the old values are kept.
-    pub keep: KeepHistory,
+    pub keep_history: KeepHistory,
 }
 
-variants!(Author<'a> { 0 => Unknown, 1 => Token(accessor), 2 => User(id), 3 => Node(name), 4 => Restore });
-variants!(KeepHistory { 0 => Usual, 1 => Required, 2 => Nothing });
-fields!(Attribution<'a> { author, keep });
+variants!(Author<'a> { 0 => Unknown, 1 => Token(accessor), 2 => UnixUser(id), 3 => AnonymousViaNode(name), 4 => Restore });
+variants!(KeepHistory { 0 => BestEffort, 1 => Required, 2 => Never });
+fields!(Attribution<'a> { author, keep_history });

@@ -4,9 +4,9 @@ use crate::kv::{history, tombstone};
 use crate::schema::{SM, sm};
 use crate::store::Store;
 use crate::version::{VERSION_OF_AGENTS, VERSION_OF_SESSIONS};
-use crate::view::applied;
+use crate::view::read_applied_index;
 use crate::writes::Writes;
-use crate::{Changes, Command, Index, Outcome, StateError, Times, lock, times, version};
+use crate::{Changes, Command, CommandTimes, Index, Outcome, StateError, lock, times, version};
 
 /// The largest size of all transaction results in one log entry. A single transaction has a lower limit, so only a group with many
 /// transactions can reach this one.
@@ -16,7 +16,7 @@ const ENTRY_RESULT_BYTES_MAX: usize = 64 << 20;
 pub struct Batch<'s> {
     writes: Writes<'s>,
     applied: Index,
-    last_command: Index,
+    last_command_index: Index,
     result_bytes: usize,
 }
 
@@ -25,8 +25,8 @@ impl Store {
     pub fn batch(&self) -> Result<Batch<'_>, StateError> {
         let mut writes = Writes::begin(self)?;
         writes.history.is_on = version::current(&writes)? >= VERSION_OF_AGENTS;
-        let applied = applied(&writes.tables, &writes.txn)?;
-        Ok(Batch { writes, applied, last_command: applied, result_bytes: 0 })
+        let applied = read_applied_index(&writes.tables, &writes.txn)?;
+        Ok(Batch { writes, applied, last_command_index: applied, result_bytes: 0 })
     }
 }
 
@@ -39,15 +39,15 @@ impl Batch<'_> {
     /// differ from that of all other nodes.
     pub fn apply(&mut self, index: Index, command: &[u8]) -> Result<Outcome, StateError> {
         self.writes.result_bytes_max = Some(ENTRY_RESULT_BYTES_MAX);
-        let outcome = self.apply_any(index, command);
+        let outcome = self.decode_and_apply(index, command);
         let left = self.writes.result_bytes_max.take().unwrap_or_default();
         self.result_bytes += ENTRY_RESULT_BYTES_MAX - left;
         outcome
     }
 
     /// Applies a command whose outcome no caller waits for. The resulting state is the same, but no results are collected.
-    pub fn replay(&mut self, index: Index, command: &[u8]) -> Result<(), StateError> {
-        self.apply_any(index, command).map(drop)
+    pub fn apply_without_outcome(&mut self, index: Index, command: &[u8]) -> Result<(), StateError> {
+        self.decode_and_apply(index, command).map(drop)
     }
 
     /// Returns the log index that the state has reached, with the commands of this batch.
@@ -60,14 +60,14 @@ impl Batch<'_> {
         self.result_bytes
     }
 
-    fn apply_any(&mut self, index: Index, command: &[u8]) -> Result<Outcome, StateError> {
-        let failed = |source| StateError::Command { index: index.get(), source };
-        let (times, command) = times::split(command).map_err(failed)?;
+    fn decode_and_apply(&mut self, index: Index, command: &[u8]) -> Result<Outcome, StateError> {
+        let failed = |source| StateError::DecodeCommand { index: index.get(), source };
+        let (times, command) = times::split_times_and_command(command).map_err(failed)?;
         let command = Command::decode(command).map_err(failed)?;
         if let Some(times) = times {
             self.writes.times = self.writes.times.advance(times);
         }
-        assert!(index > self.last_command, "command {index} after command {}", self.last_command);
+        assert!(index > self.last_command_index, "command {index} after command {}", self.last_command_index);
         self.writes.at_check_point = false;
         let outcome = match &command {
             Command::Group(members) => {
@@ -79,8 +79,8 @@ impl Batch<'_> {
             command => command.apply(&mut self.writes, index)?,
         };
         tombstone::reap(&mut self.writes)?;
-        history::expire(&mut self.writes)?;
-        self.last_command = index;
+        history::remove_expired(&mut self.writes)?;
+        self.last_command_index = index;
         self.applied = self.applied.max(index);
         Ok(outcome)
     }
@@ -91,36 +91,41 @@ impl Batch<'_> {
     }
 
     /// Returns how often the commands changed a key, unless they may have changed anything else.
-    pub fn only_changed_keys(&self) -> Option<usize> {
-        let Writes { changes, has_other_commands, .. } = &self.writes;
-        (changes.has_only_keys() && !has_other_commands).then_some(changes.keys.len())
+    pub fn change_count_if_kv_only(&self) -> Option<usize> {
+        let Writes { changes, has_non_kv_commands, .. } = &self.writes;
+        (changes.has_only_keys() && !has_non_kv_commands).then_some(changes.keys.len())
     }
 
     /// Stores the caller's replication position with the data. The state machine does not parse it. `None` keeps the stored `membership`.
-    pub fn set_position(&mut self, applied: Index, log_id: &[u8], membership: Option<&[u8]>) -> Result<(), StateError> {
+    pub fn set_raft_position(
+        &mut self,
+        applied: Index,
+        log_id: &[u8],
+        membership: Option<&[u8]>,
+    ) -> Result<(), StateError> {
         self.applied = applied;
         let w = &mut self.writes;
-        w.tables.at(SM).put(&mut w.txn, sm::LOG_ID, log_id)?;
-        membership.map_or(Ok(()), |m| w.tables.at(SM).put(&mut w.txn, sm::MEMBERSHIP, m))
+        w.tables.at(SM).put(&mut w.txn, sm::LOG_ID_KEY, log_id)?;
+        membership.map_or(Ok(()), |m| w.tables.at(SM).put(&mut w.txn, sm::MEMBERSHIP_KEY, m))
     }
 
-    /// Raises the lock indexes of a state whose log continues at `next`, as [`crate::View::records_continued`] does in its copy.
+    /// Raises the lock indexes of a state whose log continues at `next`, as [`crate::View::records_after_index_jump`] does in its copy.
     pub fn raise_lock_indexes(&mut self, next: Index) -> Result<(), StateError> {
         if version::current(&self.writes)? < VERSION_OF_SESSIONS {
             return Ok(());
         }
-        lock::raise_all(&mut self.writes, next)
+        lock::raise_all_lock_indexes(&mut self.writes, next)
     }
 
     /// Returns the times at which the last command was accepted.
-    pub fn times(&self) -> Times {
+    pub fn last_command_times(&self) -> CommandTimes {
         self.writes.times
     }
 
     /// Commits the batch and returns the changes, for clients that wait for them.
     pub fn commit(mut self) -> Result<Changes, StateError> {
         let w = &mut self.writes;
-        w.tables.at(SM).put(&mut w.txn, sm::APPLIED, &self.applied.get().to_le_bytes())?;
+        w.tables.at(SM).put(&mut w.txn, sm::APPLIED_INDEX_KEY, &self.applied.get().to_le_bytes())?;
         self.writes.commit()
     }
 }

@@ -18,7 +18,7 @@ pub enum WatchKind {
     /// A prepared query, by id.
     PreparedQueries,
     /// The rows of a host with its services and checks, and its agent, by name of the host.
-    Hosts,
+    HostRows,
 }
 
 impl WatchKind {
@@ -26,7 +26,7 @@ impl WatchKind {
     pub const COUNT: usize = 8;
 
     /// Returns the number of the kind, from 0.
-    pub const fn number(self) -> usize {
+    pub const fn ordinal(self) -> usize {
         match self {
             WatchKind::Kv => 0,
             WatchKind::Nodes => 1,
@@ -35,22 +35,22 @@ impl WatchKind {
             WatchKind::Sessions => 4,
             WatchKind::Events => 5,
             WatchKind::PreparedQueries => 6,
-            WatchKind::Hosts => 7,
+            WatchKind::HostRows => 7,
         }
     }
 }
 
 /// The reason for the end of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum SessionEnd {
+pub enum SessionEndReason {
     /// A client ended it.
-    Client,
+    DestroyedByClient,
     /// The session was not renewed in time.
     Expired,
     /// A check that the session depends on turned critical, or was removed.
-    Check,
+    CheckFailed,
     /// The host of the session was removed.
-    Node,
+    NodeRemoved,
 }
 
 /// The creation or the end of a session.
@@ -68,7 +68,7 @@ pub enum SessionChange {
         /// The session.
         id: [u8; 16],
         /// The reason for the end.
-        why: SessionEnd,
+        why: SessionEndReason,
     },
 }
 
@@ -78,33 +78,33 @@ pub struct Changes {
     /// The keys that were written or deleted, in log order. A key may occur several times.
     pub keys: Vec<Box<[u8]>>,
     /// The prefixes of deleted trees with too many keys to list them in `keys`.
-    pub trees: Vec<Box<[u8]>>,
+    pub deleted_prefixes: Vec<Box<[u8]>>,
     /// The changed rows of other tables, by the name that clients wait for, in lower case. A row may occur several times.
     pub rows: Vec<(WatchKind, Box<[u8]>)>,
     /// The sessions that were created or ended, in log order.
     pub sessions: Vec<SessionChange>,
     /// Whether everything may have changed, for example by a restore.
-    pub all: bool,
+    pub affects_everything: bool,
     /// Whether a join token, an internal record of the cluster, its version, a node id or access control changed.
-    pub cluster: bool,
+    pub affects_cluster_metadata: bool,
 }
 
 impl Changes {
     /// Whether nothing changed.
     pub fn is_empty(&self) -> bool {
-        !self.has_keys() && !self.has_others()
+        !self.has_keys() && !self.has_non_kv_changes()
     }
 
     /// Whether keys changed, and nothing else.
     pub(crate) fn has_only_keys(&self) -> bool {
-        self.has_keys() && !self.has_others()
+        self.has_keys() && !self.has_non_kv_changes()
     }
 
     fn has_keys(&self) -> bool {
-        !self.keys.is_empty() || !self.trees.is_empty()
+        !self.keys.is_empty() || !self.deleted_prefixes.is_empty()
     }
 
-    fn has_others(&self) -> bool {
-        !self.rows.is_empty() || !self.sessions.is_empty() || self.all || self.cluster
+    fn has_non_kv_changes(&self) -> bool {
+        !self.rows.is_empty() || !self.sessions.is_empty() || self.affects_everything || self.affects_cluster_metadata
     }
 }

@@ -19,7 +19,7 @@ impl CheckStatus {
     pub const ALL: [CheckStatus; 3] = [CheckStatus::Passing, CheckStatus::Warning, CheckStatus::Critical];
 
     /// Returns the word that clients use.
-    pub const fn word(self) -> &'static str {
+    pub const fn api_name(self) -> &'static str {
         match self {
             CheckStatus::Passing => "passing",
             CheckStatus::Warning => "warning",
@@ -28,8 +28,8 @@ impl CheckStatus {
     }
 
     /// Returns the status with this word.
-    pub fn from_word(word: &str) -> Option<CheckStatus> {
-        CheckStatus::ALL.into_iter().find(|status| status.word() == word)
+    pub fn from_api_name(word: &str) -> Option<CheckStatus> {
+        CheckStatus::ALL.into_iter().find(|status| status.api_name() == word)
     }
 }
 
@@ -61,13 +61,13 @@ pub struct Check<'a> {
     /// The definition that clients see: a JSON object, or empty.
     pub definition: &'a str,
     /// The data that the agent needs to run the check, in the agent's own format.
-    pub job: &'a str,
+    pub agent_run_spec: &'a str,
     /// The source of the registration.
     pub origin: Origin,
 }
 
 fields!(Check<'a> {
-    node, id, name, status, notes, output, service_id, service_name, service_tags, kind, definition, job, origin
+    node, id, name, status, notes, output, service_id, service_name, service_tags, kind, definition, agent_run_spec, origin
 });
 
 /// The source of a registration, which is also responsible for removing it.
@@ -79,9 +79,9 @@ pub enum Origin {
     /// A client that used the agent of the host. The agent runs the checks.
     Agent,
     /// A configuration file on the host.
-    File,
+    ConfigFile,
     /// The leader, which registers the members of the cluster.
     Cluster,
 }
 
-variants!(Origin { 0 => Catalog, 1 => Agent, 2 => File, 3 => Cluster });
+variants!(Origin { 0 => Catalog, 1 => Agent, 2 => ConfigFile, 3 => Cluster });

@@ -5,7 +5,7 @@
 
 use crate::codec::{DecodeError, Reader};
 use crate::fields::fields;
-use crate::proposal::{LogCommand, proposal, written};
+use crate::proposal::{LogCommand, expect_written, proposal};
 use crate::schema::{KEY_BYTES_MAX, RECORDS};
 use crate::version::VERSION_MIN;
 use crate::writes::Writes;
@@ -19,14 +19,14 @@ const RECORD_VERSION: u8 = 1;
 /// Decodes the value of a record and its modify index.
 pub(crate) fn decode(record: &[u8]) -> Result<(&[u8], Index), DecodeError> {
     let mut from = Reader::new(record);
-    from.version("cluster record version", RECORD_VERSION)?;
+    from.expect_version("cluster record version", RECORD_VERSION)?;
     let modify_index = u64::from_le_bytes(from.array("modify index")?);
     Ok((from.rest(), Index::new(modify_index)))
 }
 
 /// Writes one of the cluster's internal records, if it has not changed since `index`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WriteRecord<'a> {
+pub struct WriteClusterRecord<'a> {
     /// The name of the record.
     pub key: &'a [u8],
     /// The content of the record. The state machine does not parse it.
@@ -35,14 +35,14 @@ pub struct WriteRecord<'a> {
     pub index: u64,
 }
 
-fields!(WriteRecord<'a> { key, value, index });
+fields!(WriteClusterRecord<'a> { key, value, index });
 
 // The outcome is whether the record had the expected index and was therefore written.
-proposal!(WriteRecord<'_>: 14, "record", since VERSION_MIN, written -> bool);
+proposal!(WriteClusterRecord<'_>: 14, "record", since VERSION_MIN, expect_written -> bool);
 
-impl<'a> LogCommand<'a> for WriteRecord<'a> {
+impl<'a> LogCommand<'a> for WriteClusterRecord<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        let WriteRecord { key, value, index: expected } = *self;
+        let WriteClusterRecord { key, value, index: expected } = *self;
         if key.is_empty() || key.len() > KEY_BYTES_MAX {
             return Ok(Outcome::Refused(format!(
                 "the name of a record has 1 to {KEY_BYTES_MAX} bytes, not {}",
@@ -59,7 +59,7 @@ impl<'a> LogCommand<'a> for WriteRecord<'a> {
         }
         let parts: [&[u8]; 3] = [&[RECORD_VERSION], &index.get().to_le_bytes(), value];
         w.tables.at(RECORDS).put_parts(&mut w.txn, key, &parts)?;
-        w.changes.cluster = true;
+        w.changes.affects_cluster_metadata = true;
         Ok(Outcome::Written(true))
     }
 }
@@ -69,17 +69,17 @@ type NamedRecord<'v> = (&'v [u8], &'v [u8], Index);
 
 impl View {
     /// Returns the internal record with this name, and the index of its last change.
-    pub fn record(&self, key: &[u8]) -> Result<Option<(&[u8], Index)>, StateError> {
+    pub fn cluster_record(&self, key: &[u8]) -> Result<Option<(&[u8], Index)>, StateError> {
         let record = self.store.tables.at(RECORDS).get(&self.txn, key)?;
         record.map(decode).transpose().map_err(|e| RECORDS.damaged(e))
     }
 
     /// Returns the records whose names begin with `prefix`, ordered by name.
-    pub fn records_under<'v>(
+    pub fn cluster_records_under<'v>(
         &'v self,
         prefix: &'v [u8],
     ) -> Result<impl Iterator<Item = Result<NamedRecord<'v>, StateError>>, StateError> {
-        let records = self.store.tables.at(RECORDS).under(&self.txn, prefix)?;
+        let records = self.store.tables.at(RECORDS).scan_prefix(&self.txn, prefix)?;
         Ok(records.map(|record| {
             let (key, record) = record?;
             let (value, index) = decode(record).map_err(|e| RECORDS.damaged(e))?;

@@ -5,22 +5,22 @@
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes end in the middle of a field.
-    #[error("{what}: {needed} more bytes needed")]
-    Short {
+    #[error("{what}: {missing_bytes} more bytes needed")]
+    Truncated {
         /// The name of the field.
         what: &'static str,
         /// The number of missing bytes.
-        needed: usize,
+        missing_bytes: usize,
     },
     /// This version does not know the value. A newer version wrote it, or it is damaged.
-    #[error("unknown {what} {found}; this version knows up to {known}: upgrade this node")]
+    #[error("unknown {what} {found}; this version knows up to {known_max}: upgrade this node")]
     Unknown {
         /// The kind of value.
         what: &'static str,
         /// The unknown value.
         found: u64,
         /// The highest known value.
-        known: u64,
+        known_max: u64,
     },
     /// The value is not allowed.
     #[error("{what} is invalid")]
@@ -33,7 +33,7 @@ pub enum DecodeError {
 impl DecodeError {
     /// Returns the error for a number that this version does not know.
     pub fn unknown(what: &'static str, found: u8, known: u8) -> DecodeError {
-        DecodeError::Unknown { what, found: found.into(), known: known.into() }
+        DecodeError::Unknown { what, found: found.into(), known_max: known.into() }
     }
 }
 
@@ -52,7 +52,7 @@ impl Writer {
     pub fn new() -> Writer {
         Writer::default()
     }
-    pub fn over(out: Vec<u8>) -> Writer {
+    pub fn from_buffer(out: Vec<u8>) -> Writer {
         Writer { out }
     }
     pub fn u8(&mut self, v: u8) {
@@ -114,7 +114,7 @@ impl<'a> Reader<'a> {
     }
     pub fn raw(&mut self, n: usize, what: &'static str) -> Result<&'a [u8], DecodeError> {
         if n > self.rest.len() {
-            return Err(DecodeError::Short { what, needed: n - self.rest.len() });
+            return Err(DecodeError::Truncated { what, missing_bytes: n - self.rest.len() });
         }
         let (head, rest) = self.rest.split_at(n);
         self.rest = rest;
@@ -182,7 +182,7 @@ impl<'a> Reader<'a> {
         self.rest
     }
     /// Reads the version byte at the beginning of a format. `known` is the only supported version.
-    pub fn version(&mut self, what: &'static str, known: u8) -> Result<(), DecodeError> {
+    pub fn expect_version(&mut self, what: &'static str, known: u8) -> Result<(), DecodeError> {
         let found = self.u8(what)?;
         if found == known {
             return Ok(());
@@ -190,7 +190,7 @@ impl<'a> Reader<'a> {
         Err(DecodeError::unknown(what, found, known))
     }
     /// Returns an error if bytes are left over.
-    pub fn end(&self, what: &'static str) -> Result<(), DecodeError> {
+    pub fn expect_end(&self, what: &'static str) -> Result<(), DecodeError> {
         if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::Invalid { what }) }
     }
 }

@@ -6,16 +6,16 @@
 //! A command borrows the bytes that it was read from, such as an HTTP body or a log record. The node that proposes it encodes it once,
 //! and each node that applies it decodes it once.
 
-use crate::acl::{self, ACL_CHECKED, ACL_CHECKED_BY, EncodedCheck};
+use crate::acl::{self, EncodedAclChecked, TAG_ACL_CHECKED, TAG_ACL_CHECKED_AUTHOR};
 use crate::codec::{DecodeError, Reader};
 use crate::fields::Decode;
-use crate::proposal::{ChangedRows, FORMAT, GROUP, LogCommand, decode_command, encode_command};
+use crate::proposal::{COMMAND_FORMAT_VERSION, ChangedRows, LogCommand, TAG_GROUP, decode_command, encode_command};
 use crate::writes::Writes;
 use crate::{
     AclWrite, AdmitMember, Attribution, AuditEvent, CatalogWrite, CheckPoint, CreateJoinToken, Event, ForgetHistory,
     FormCluster, Index, KvBatch, KvWrite, LockWrite, Outcome, PreparedQueryWrite, Proposal, PruneAudit, RemoveAgent,
-    Restore, RetireMember, RevokeJoinToken, SessionWrite, StateError, TxnOp, UpgradeCluster, UseJoinToken, WriteRecord,
-    txn,
+    Restore, RetireMember, RevokeJoinToken, SessionWrite, StateError, TxnOp, UpgradeCluster, UseJoinToken,
+    WriteClusterRecord, txn,
 };
 
 /// Defines [`Command`] from its rows: the numbers with which the encoded command begins, its type, and whether it makes the state larger or
@@ -49,9 +49,9 @@ macro_rules! commands {
             pub fn encode(&self, out: &mut Vec<u8>) {
                 match self {
                     $(Command::$name(command) => command.encode(out),)+
-                    Command::Group(members) => encode_command(Some(GROUP), members, out),
+                    Command::Group(members) => encode_command(Some(TAG_GROUP), members, out),
                     Command::AclChecked { known, by, command } => {
-                        encode_command(None, &EncodedCheck { known_revocation: *known, by: *by, command }, out);
+                        encode_command(None, &EncodedAclChecked { known_revocation: *known, attribution: *by, command }, out);
                     }
                 }
             }
@@ -61,11 +61,11 @@ macro_rules! commands {
                 let after_number = &mut from.clone();
                 Ok(match after_number.u8("command kind")? {
                     $($($number)|+ => Command::$name(decode_command(from)?),)+
-                    GROUP => {
+                    TAG_GROUP => {
                         *from = after_number.clone();
                         Command::Group(Vec::get(from, "commands")?)
                     }
-                    ACL_CHECKED => {
+                    TAG_ACL_CHECKED => {
                         *from = after_number.clone();
                         Command::AclChecked {
                             known: from.u64("known revocation")?,
@@ -73,7 +73,7 @@ macro_rules! commands {
                             command: from.bytes("command")?,
                         }
                     }
-                    ACL_CHECKED_BY => {
+                    TAG_ACL_CHECKED_AUTHOR => {
                         *from = after_number.clone();
                         Command::AclChecked {
                             known: from.u64("known revocation")?,
@@ -90,8 +90,8 @@ macro_rules! commands {
 
             /// Applies the command at its log index. The members of a group are applied one by one.
             pub(crate) fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-                let failed = |source| StateError::Command { index: index.get(), source };
-                w.has_other_commands |=
+                let failed = |source| StateError::DecodeCommand { index: index.get(), source };
+                w.has_non_kv_commands |=
                     !matches!(self, Command::Kv(_) | Command::Txn(_) | Command::Batch(_) | Command::AclChecked { .. });
                 match self {
                     $(Command::$name(command) => command.apply(w, index),)+
@@ -100,7 +100,7 @@ macro_rules! commands {
                         Command::Group(_) | Command::AclChecked { .. } => {
                             Err(failed(DecodeError::Invalid { what: "judged command" }))
                         }
-                        command if acl::is_check_current(w, *known) => {
+                        command if acl::no_revocation_since(w, *known) => {
                             w.history.set_author(&by.unwrap_or_default());
                             let outcome = command.apply(w, index);
                             w.history.set_author(&Attribution::default());
@@ -141,27 +141,27 @@ commands! {
     /// Many writes of keys.
     3 => Batch(KvBatch<'a>), adds_data: KvBatch::adds_data;
     /// Forms the cluster. It is the first command, and is written only once.
-    4 | 17 => Form(FormCluster), adds_data: never;
+    4 | 17 => Form(FormCluster), adds_data: never_adds_data;
     /// Grants a node id to a node that wants to become a member.
-    5 => Admit(AdmitMember<'a>), adds_data: never;
+    5 => Admit(AdmitMember<'a>), adds_data: never_adds_data;
     /// One step of replacing the whole content with that of an archive.
     6 | 7 | 8 | 9 => Restore(Restore<'a>), adds_data: Restore::adds_data;
     /// Creates a join token.
-    10 => CreateJoinToken(CreateJoinToken<'a>), adds_data: never;
+    10 => CreateJoinToken(CreateJoinToken<'a>), adds_data: never_adds_data;
     /// Revokes a join token.
-    11 => RevokeJoinToken(RevokeJoinToken<'a>), adds_data: never;
+    11 => RevokeJoinToken(RevokeJoinToken<'a>), adds_data: never_adds_data;
     /// Lets a node join with a token.
-    12 => UseJoinToken(UseJoinToken<'a>), adds_data: never;
+    12 => UseJoinToken(UseJoinToken<'a>), adds_data: never_adds_data;
     /// Adds rows to the audit.
-    13 => Audit(Vec<AuditEvent<'a>>), adds_data: never;
+    13 => Audit(Vec<AuditEvent<'a>>), adds_data: never_adds_data;
     /// Writes one of the cluster's internal records.
-    14 => Record(WriteRecord<'a>), adds_data: never;
+    14 => Record(WriteClusterRecord<'a>), adds_data: never_adds_data;
     /// Retires a node id.
-    15 => Retire(RetireMember), adds_data: never;
+    15 => Retire(RetireMember), adds_data: never_adds_data;
     /// Changes nothing. Every node takes the digest of its state.
-    16 => CheckPoint(CheckPoint), adds_data: never;
+    16 => CheckPoint(CheckPoint), adds_data: never_adds_data;
     /// Raises the cluster version.
-    18 => Upgrade(UpgradeCluster), adds_data: never;
+    18 => Upgrade(UpgradeCluster), adds_data: never_adds_data;
     /// Acquires or releases a lock for a session.
     22 => Lock(LockWrite<'a>), adds_data: LockWrite::adds_data;
     /// Creates or ends a session.
@@ -169,21 +169,21 @@ commands! {
     /// Changes hosts, services and checks.
     25 | 26 | 27 => Catalog(CatalogWrite<'a>), adds_data: CatalogWrite::adds_data;
     /// An event for other clients.
-    28 => Event(Event<'a>), adds_data: never;
+    28 => Event(Event<'a>), adds_data: never_adds_data;
     /// Changes a prepared query.
     29 => PreparedQuery(PreparedQueryWrite<'a>), adds_data: PreparedQueryWrite::adds_data;
     /// Changes access control.
-    30 => Acl(AclWrite<'a>), adds_data: never;
+    30 => Acl(AclWrite<'a>), adds_data: never_adds_data;
     /// Deletes old rows of the audit.
-    32 => PruneAudit(PruneAudit), adds_data: never;
+    32 => PruneAudit(PruneAudit), adds_data: never_adds_data;
     /// Removes a host with an agent.
-    33 => RemoveAgent(RemoveAgent<'a>), adds_data: never;
+    33 => RemoveAgent(RemoveAgent<'a>), adds_data: never_adds_data;
     /// Removes old values of keys from the history.
-    35 => ForgetHistory(ForgetHistory<'a>), adds_data: never;
+    35 => ForgetHistory(ForgetHistory<'a>), adds_data: never_adds_data;
 }
 
 /// For commands that free space, and those for the cluster itself. They are accepted as long as possible.
-fn never<T>(_: &T) -> bool {
+fn never_adds_data<T>(_: &T) -> bool {
     false
 }
 
@@ -191,9 +191,9 @@ impl<'a> Command<'a> {
     /// Decodes a command. An unknown version or number is an error, and the caller must then stop before it applies anything.
     pub fn decode(bytes: &'a [u8]) -> Result<Command<'a>, DecodeError> {
         let mut from = Reader::new(bytes);
-        from.version("command version", FORMAT)?;
+        from.expect_version("command version", COMMAND_FORMAT_VERSION)?;
         let command = Command::read(&mut from)?;
-        from.end("command")?;
+        from.expect_end("command")?;
         Ok(command)
     }
 

@@ -2,7 +2,7 @@
 
 use crate::codec::DecodeError;
 use crate::fields::fields;
-use crate::proposal::{LogCommand, done, proposal};
+use crate::proposal::{LogCommand, expect_no_result, proposal};
 use crate::scan::Record;
 use crate::schema::{SM, sm};
 use crate::version::VERSION_MIN;
@@ -53,7 +53,7 @@ pub struct Digester {
 impl Digester {
     /// Adds the next record. The replication position is ignored.
     pub fn add(&mut self, record: &Record<'_>) {
-        if is_position(record) {
+        if is_raft_position(record) {
             return;
         }
         self.hash.update([record.table]);
@@ -76,7 +76,7 @@ pub struct CheckPoint;
 
 fields!(CheckPoint {});
 
-proposal!(CheckPoint: 16, "check_point", since VERSION_MIN, done -> ());
+proposal!(CheckPoint: 16, "check_point", since VERSION_MIN, expect_no_result -> ());
 
 impl LogCommand<'_> for CheckPoint {
     fn apply(&self, w: &mut Writes<'_>, _: Index) -> Result<Outcome, StateError> {
@@ -98,6 +98,6 @@ impl View {
     }
 }
 
-fn is_position(record: &Record<'_>) -> bool {
-    record.table == SM.number && [sm::APPLIED, sm::LOG_ID, sm::MEMBERSHIP].contains(&record.key)
+fn is_raft_position(record: &Record<'_>) -> bool {
+    record.table == SM.number && [sm::APPLIED_INDEX_KEY, sm::LOG_ID_KEY, sm::MEMBERSHIP_KEY].contains(&record.key)
 }

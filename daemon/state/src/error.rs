@@ -7,7 +7,7 @@ use crate::codec::DecodeError;
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum StateError {
     #[error("begin a {kind} transaction")]
-    Begin {
+    BeginTxn {
         kind: &'static str,
         #[source]
         source: heed::Error,
@@ -19,7 +19,7 @@ pub enum StateError {
         source: heed::Error,
     },
     #[error("{op} in table {table}")]
-    Table {
+    TableOperation {
         op: &'static str,
         table: &'static str,
         #[source]
@@ -31,13 +31,13 @@ pub enum StateError {
         source: heed::Error,
     },
     #[error("command at log index {index} cannot be applied")]
-    Command {
+    DecodeCommand {
         index: u64,
         #[source]
         source: DecodeError,
     },
     #[error("record in table {table} is damaged")]
-    Record {
+    DamagedRecord {
         table: &'static str,
         #[source]
         source: DecodeError,
@@ -49,40 +49,40 @@ pub enum StateError {
     #[error("this version does not support table {table}: upgrade this node")]
     UnknownTable { table: u8 },
     #[error("record of table {table} is out of order")]
-    Order { table: &'static str },
+    RecordOutOfOrder { table: &'static str },
     #[error("table {table} is not empty: fill a fresh store")]
-    NotEmpty { table: &'static str },
-    #[error("state has format {found}; this version knows format {known}: upgrade this node")]
-    Format { found: u64, known: u64 },
+    TableNotEmpty { table: &'static str },
+    #[error("state has format {found}; this version knows format {supported}: upgrade this node")]
+    UnsupportedFormat { found: u64, supported: u64 },
     #[error(
-        "the cluster is at version {found}, but this binary supports only versions up to {known}: install the version \
+        "the cluster is at version {found}, but this binary supports only versions up to {supported_max}: install the version \
          of the other nodes"
     )]
-    Version { found: u32, known: u32 },
+    ClusterVersionTooNew { found: u32, supported_max: u32 },
 }
 
 impl StateError {
     /// Whether all slots for readers were taken. They become free when slow clients lose their responses.
     pub fn is_readers_full(&self) -> bool {
-        matches!(self, StateError::Begin { source: heed::Error::Mdb(heed::MdbError::ReadersFull), .. })
+        matches!(self, StateError::BeginTxn { source: heed::Error::Mdb(heed::MdbError::ReadersFull), .. })
     }
 
     /// Whether a newer version of the binary could read the data. In this case the data is not damaged.
     pub fn needs_newer_binary(&self) -> bool {
         match self {
-            StateError::Format { found, known } => found > known,
-            StateError::Version { .. } | StateError::UnknownTable { .. } => true,
-            StateError::Command { source, .. } | StateError::Record { source, .. } => {
+            StateError::UnsupportedFormat { found, supported } => found > supported,
+            StateError::ClusterVersionTooNew { .. } | StateError::UnknownTable { .. } => true,
+            StateError::DecodeCommand { source, .. } | StateError::DamagedRecord { source, .. } => {
                 matches!(source, DecodeError::Unknown { .. })
             }
-            StateError::Begin { .. }
+            StateError::BeginTxn { .. }
             | StateError::OpenTable { .. }
-            | StateError::Table { .. }
+            | StateError::TableOperation { .. }
             | StateError::Commit { .. }
             | StateError::Damaged { .. }
             | StateError::TooMuchToUndo
-            | StateError::Order { .. }
-            | StateError::NotEmpty { .. } => false,
+            | StateError::RecordOutOfOrder { .. }
+            | StateError::TableNotEmpty { .. } => false,
         }
     }
 }

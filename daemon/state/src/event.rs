@@ -2,8 +2,8 @@
 
 use crate::changes::WatchKind;
 use crate::fields::fields;
-use crate::proposal::{LogCommand, done, proposal};
-use crate::rows::{self, Row, name_refusal, size_refusal};
+use crate::proposal::{LogCommand, expect_no_result, proposal};
+use crate::rows::{self, Row, invalid_name_reason, too_large_reason};
 use crate::schema::EVENTS;
 use crate::version::VERSION_OF_SESSIONS;
 use crate::writes::Writes;
@@ -16,7 +16,7 @@ pub const EVENTS_MAX: u64 = 256;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Event<'a> {
     /// Random bytes, which are the first half of the id.
-    pub salt: [u8; 8],
+    pub random_id_prefix: [u8; 8],
     /// The name by which clients select events.
     pub name: &'a str,
     /// The data that the client sends with the event.
@@ -33,23 +33,24 @@ impl Event<'_> {
     /// Returns the id of an event at this index. Consul's clients XOR the two halves of the last event's id, and use the result as the
     /// index of their next blocking query. The result must therefore be the log index.
     pub fn id(&self, index: Index) -> [u8; 16] {
-        let second = u64::from_be_bytes(self.salt) ^ index.get();
+        let second = u64::from_be_bytes(self.random_id_prefix) ^ index.get();
         let mut id = [0; 16];
-        id[..8].copy_from_slice(&self.salt);
+        id[..8].copy_from_slice(&self.random_id_prefix);
         id[8..].copy_from_slice(&second.to_be_bytes());
         id
     }
 }
 
-fields!(Event<'a> { salt, name, payload, node_filter, service_filter, tag_filter });
+fields!(Event<'a> { random_id_prefix, name, payload, node_filter, service_filter, tag_filter });
 
 // An event needs a log index of its own, because its id contains the index.
-proposal!(Event<'_>: 28, "event", since VERSION_OF_SESSIONS, done -> ());
+proposal!(Event<'_>: 28, "event", since VERSION_OF_SESSIONS, expect_no_result -> ());
 
 impl<'a> LogCommand<'a> for Event<'a> {
     /// Stores the event, and deletes the oldest one if there are too many.
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        if let Some(why) = name_refusal("the name of the event", self.name).or_else(|| size_refusal("the event", self))
+        if let Some(why) =
+            invalid_name_reason("the name of the event", self.name).or_else(|| too_large_reason("the event", self))
         {
             return Ok(Outcome::Refused(why));
         }

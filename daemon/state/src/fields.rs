@@ -32,13 +32,13 @@ pub fn encode_versioned(version: u8, value: &impl Encode) -> Vec<u8> {
 /// Decodes the result of [`encode_versioned`]. `name`: what errors call it.
 pub fn decode_versioned<'a, T: Decode<'a>>(version: u8, name: &'static str, bytes: &'a [u8]) -> Result<T, DecodeError> {
     let mut from = Reader::new(bytes);
-    from.version(name, version)?;
+    from.expect_version(name, version)?;
     let value = T::get(&mut from, name)?;
-    from.end(name)?;
+    from.expect_end(name)?;
     Ok(value)
 }
 
-macro_rules! numbers {
+macro_rules! impl_number_codecs {
     ($($type:ident),+) => {$(
         impl Encode for $type {
             fn put(&self, to: &mut Writer) {
@@ -54,7 +54,7 @@ macro_rules! numbers {
     )+};
 }
 
-numbers!(bool, u16, u32, u64, usize);
+impl_number_codecs!(bool, u16, u32, u64, usize);
 
 impl Encode for &str {
     fn put(&self, to: &mut Writer) {
@@ -155,7 +155,7 @@ impl<'a, T: Decode<'a>> Decode<'a> for Option<T> {
     }
 }
 
-macro_rules! tuples {
+macro_rules! impl_tuple_codecs {
     ($($name:ident)+) => {
         impl<$($name: Encode),+> Encode for ($($name,)+) {
             #[expect(non_snake_case, reason = "a value is named as its type")]
@@ -173,8 +173,8 @@ macro_rules! tuples {
     };
 }
 
-tuples!(A B);
-tuples!(A B C);
+impl_tuple_codecs!(A B);
+impl_tuple_codecs!(A B C);
 
 /// Encodes a struct as its fields, one after the other: `fields!(Lock<'a> { key, flags })`. A field after a semicolon is not encoded, and
 /// gets its default value. A type around a single value is encoded as that value: `fields!(StoredRow(..))`.

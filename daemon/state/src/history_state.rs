@@ -9,51 +9,51 @@ use crate::schema::{SM, Tables, sm};
 use heed::RoTxn;
 
 /// The time after which a spent unit is available again: 200 units per second.
-const UNIT_REFILL_MS: u64 = 5;
+const BUDGET_UNIT_REFILL_MS: u64 = 5;
 /// The largest number of saved units.
-const UNITS_MAX: u64 = 20_000;
+const BUDGET_UNITS_MAX: u64 = 20_000;
 /// The size of a value for which one more unit is spent.
-const UNIT_BYTES: usize = 4 << 10;
+const BYTES_PER_BUDGET_UNIT: usize = 4 << 10;
 /// The largest size of the whole history.
-pub(crate) const BYTES_MAX: u64 = 256 << 20;
+pub(crate) const HISTORY_BYTES_MAX: u64 = 256 << 20;
 
 /// The use of the history. It follows from the log alone, so it is the same on every node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Usage {
+pub(crate) struct HistoryBudget {
     /// The time of the cluster clock at which all units are saved again.
-    refilled_at_ms: u64,
+    full_again_at_ms: u64,
     /// The size of all kept changes.
-    pub(crate) bytes: u64,
+    pub(crate) used_bytes: u64,
 }
 
-fields!(Usage { refilled_at_ms, bytes });
+fields!(HistoryBudget { full_again_at_ms, used_bytes });
 
-impl Usage {
-    pub(crate) fn load(tables: &Tables, txn: &RoTxn<'_>) -> Result<Usage, StateError> {
-        let Some(record) = tables.at(SM).get(txn, sm::HISTORY)? else { return Ok(Usage::default()) };
-        Usage::get(&mut Reader::new(record), "use of the history").map_err(|e| SM.damaged(e))
+impl HistoryBudget {
+    pub(crate) fn load(tables: &Tables, txn: &RoTxn<'_>) -> Result<HistoryBudget, StateError> {
+        let Some(record) = tables.at(SM).get(txn, sm::HISTORY_BUDGET_KEY)? else { return Ok(HistoryBudget::default()) };
+        HistoryBudget::get(&mut Reader::new(record), "use of the history").map_err(|e| SM.damaged(e))
     }
 
     /// Returns the number of units that keeping a value of this size costs.
-    pub(crate) fn units(value_bytes: usize) -> u64 {
-        1 + u64::try_from(value_bytes / UNIT_BYTES).unwrap_or(u64::MAX - 1)
+    pub(crate) fn cost_in_units(value_bytes: usize) -> u64 {
+        1 + u64::try_from(value_bytes / BYTES_PER_BUDGET_UNIT).unwrap_or(u64::MAX - 1)
     }
 
     /// Returns the number of units that a command may spend now. Half of the saved units are reserved for commands that require their old
     /// values to be kept.
-    pub(crate) fn available(&self, now_ms: u64, keep: KeepHistory) -> u64 {
+    pub(crate) fn available_units(&self, now_ms: u64, keep: KeepHistory) -> u64 {
         let units = match keep {
-            KeepHistory::Usual => UNITS_MAX / 2,
-            KeepHistory::Required => UNITS_MAX,
-            KeepHistory::Nothing => 0,
+            KeepHistory::BestEffort => BUDGET_UNITS_MAX / 2,
+            KeepHistory::Required => BUDGET_UNITS_MAX,
+            KeepHistory::Never => 0,
         };
-        let spent_ms = self.refilled_at_ms.saturating_sub(now_ms);
-        (units * UNIT_REFILL_MS).saturating_sub(spent_ms) / UNIT_REFILL_MS
+        let spent_ms = self.full_again_at_ms.saturating_sub(now_ms);
+        (units * BUDGET_UNIT_REFILL_MS).saturating_sub(spent_ms) / BUDGET_UNIT_REFILL_MS
     }
 
     /// Spends available units.
     pub(crate) fn spend(&mut self, now_ms: u64, units: u64) {
-        self.refilled_at_ms = self.refilled_at_ms.max(now_ms) + units * UNIT_REFILL_MS;
+        self.full_again_at_ms = self.full_again_at_ms.max(now_ms) + units * BUDGET_UNIT_REFILL_MS;
     }
 }
 
@@ -65,34 +65,41 @@ pub(crate) struct HistoryState {
     /// The encoded author of the current command.
     pub(crate) author: Vec<u8>,
     /// Whether the current command keeps old values.
-    pub(crate) keep: KeepHistory,
-    pub(crate) usage: Usage,
+    pub(crate) keep_old_values: KeepHistory,
+    pub(crate) budget: HistoryBudget,
     /// The cluster time of the oldest kept change; `None`: it has to be looked up.
-    pub(crate) oldest_ms: Option<u64>,
-    stored: Usage,
+    pub(crate) oldest_change_ms: Option<u64>,
+    stored_budget: HistoryBudget,
 }
 
 impl HistoryState {
     pub(crate) fn load(tables: &Tables, txn: &RoTxn<'_>) -> Result<HistoryState, StateError> {
-        let usage = Usage::load(tables, txn)?;
-        let Attribution { author, keep } = Attribution::default();
-        Ok(HistoryState { is_on: false, author: encoded(&author), keep, usage, oldest_ms: None, stored: usage })
+        let budget = HistoryBudget::load(tables, txn)?;
+        let Attribution { author, keep_history } = Attribution::default();
+        Ok(HistoryState {
+            is_on: false,
+            author: encoded(&author),
+            keep_old_values: keep_history,
+            budget,
+            oldest_change_ms: None,
+            stored_budget: budget,
+        })
     }
 
     /// Sets the author of the next command.
     pub(crate) fn set_author(&mut self, by: &Attribution<'_>) {
         self.author.clear();
-        let mut to = Writer::over(std::mem::take(&mut self.author));
+        let mut to = Writer::from_buffer(std::mem::take(&mut self.author));
         by.author.put(&mut to);
         self.author = to.into_vec();
-        self.keep = by.keep;
+        self.keep_old_values = by.keep_history;
     }
 
     pub(crate) fn store(&self, tables: &Tables, txn: &mut WriteTxn<'_>) -> Result<(), StateError> {
-        if self.usage == self.stored {
+        if self.budget == self.stored_budget {
             return Ok(());
         }
-        tables.at(SM).put(txn, sm::HISTORY, &encoded(&self.usage))
+        tables.at(SM).put(txn, sm::HISTORY_BUDGET_KEY, &encoded(&self.budget))
     }
 }
 
@@ -102,19 +109,26 @@ mod tests {
 
     #[test]
     fn the_history_budget_refills_over_time_and_half_of_it_is_reserved() {
-        let mut usage = Usage::default();
+        let mut usage = HistoryBudget::default();
         assert_eq!(
-            [KeepHistory::Usual, KeepHistory::Required, KeepHistory::Nothing].map(|keep| usage.available(0, keep)),
+            [KeepHistory::BestEffort, KeepHistory::Required, KeepHistory::Never]
+                .map(|keep| usage.available_units(0, keep)),
             [10_000, 20_000, 0]
         );
         usage.spend(0, 10_000);
-        assert_eq!([KeepHistory::Usual, KeepHistory::Required].map(|keep| usage.available(0, keep)), [0, 10_000]);
-        assert_eq!([KeepHistory::Usual, KeepHistory::Required].map(|keep| usage.available(1_000, keep)), [200, 10_200]);
-        assert_eq!(usage.available(u64::MAX, KeepHistory::Required), 20_000);
+        assert_eq!(
+            [KeepHistory::BestEffort, KeepHistory::Required].map(|keep| usage.available_units(0, keep)),
+            [0, 10_000]
+        );
+        assert_eq!(
+            [KeepHistory::BestEffort, KeepHistory::Required].map(|keep| usage.available_units(1_000, keep)),
+            [200, 10_200]
+        );
+        assert_eq!(usage.available_units(u64::MAX, KeepHistory::Required), 20_000);
     }
 
     #[test]
     fn a_value_costs_a_unit_and_one_more_for_each_4_kib() {
-        assert_eq!([0, 4_095, 4_096, 1 << 20].map(Usage::units), [1, 1, 2, 257]);
+        assert_eq!([0, 4_095, 4_096, 1 << 20].map(HistoryBudget::cost_in_units), [1, 1, 2, 257]);
     }
 }

@@ -5,7 +5,7 @@
 use crate::StateError;
 use crate::checksum::WriteTxn;
 use crate::codec::{DecodeError, Reader, Writer};
-use crate::schema::{KV, SM, TABLES, TOMBSTONES, Tables, position, sm, table_of_number};
+use crate::schema::{KV, SM, TABLES, TOMBSTONES, Tables, sm, table_of_number, table_position};
 use crate::table::TableId;
 use heed::RoTxn;
 
@@ -18,53 +18,53 @@ const FORMAT_ALL_TABLES: u8 = 2;
 /// The log index of the newest change of each table; 0: no command has changed the table yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TableIndexes {
-    newest: [u64; TABLES.len()],
+    newest_by_table: [u64; TABLES.len()],
     /// The lowest index that a list of keys can have. It is the newest deletion whose tombstone was reaped.
-    pub(crate) floor: u64,
+    pub(crate) reaped_tombstone_index: u64,
 }
 
 impl Default for TableIndexes {
     fn default() -> TableIndexes {
-        TableIndexes { newest: [0; TABLES.len()], floor: 0 }
+        TableIndexes { newest_by_table: [0; TABLES.len()], reaped_tombstone_index: 0 }
     }
 }
 
 impl TableIndexes {
     pub(crate) fn load(tables: &Tables, txn: &RoTxn<'_>) -> Result<TableIndexes, StateError> {
-        match tables.at(SM).get(txn, sm::INDEXES)? {
+        match tables.at(SM).get(txn, sm::TABLE_INDEXES_KEY)? {
             Some(record) => TableIndexes::decode(record).map_err(|e| SM.damaged(e)),
             None => Ok(TableIndexes::default()),
         }
     }
 
     pub(crate) fn store(&self, tables: &Tables, txn: &mut WriteTxn<'_>) -> Result<(), StateError> {
-        tables.at(SM).put(txn, sm::INDEXES, &self.encode())
+        tables.at(SM).put(txn, sm::TABLE_INDEXES_KEY, &self.encode())
     }
 
-    pub(crate) fn of(&self, table: TableId) -> u64 {
-        self.newest[position(table)]
+    pub(crate) fn get(&self, table: TableId) -> u64 {
+        self.newest_by_table[table_position(table)]
     }
 
     pub(crate) fn set(&mut self, table: TableId, index: u64) {
-        self.newest[position(table)] = index;
+        self.newest_by_table[table_position(table)] = index;
     }
 
     /// Returns the tables with an index that [`FORMAT_KEYS_ONLY`] does not contain.
-    fn others(&self) -> impl Iterator<Item = (TableId, u64)> {
-        let all = TABLES.into_iter().zip(self.newest);
+    fn non_kv_indexes(&self) -> impl Iterator<Item = (TableId, u64)> {
+        let all = TABLES.into_iter().zip(self.newest_by_table);
         all.filter(|(table, index)| ![KV, TOMBSTONES].contains(table) && *index > 0)
     }
 
     fn encode(&self) -> Vec<u8> {
-        let others = self.others().count();
+        let others = self.non_kv_indexes().count();
         let mut out = Writer::new();
         out.u8(if others == 0 { FORMAT_KEYS_ONLY } else { FORMAT_ALL_TABLES });
-        for index in [self.of(KV), self.of(TOMBSTONES), self.floor] {
+        for index in [self.get(KV), self.get(TOMBSTONES), self.reaped_tombstone_index] {
             out.u64(index);
         }
         if others > 0 {
             out.usize(others);
-            for (table, index) in self.others() {
+            for (table, index) in self.non_kv_indexes() {
                 out.u8(table.number);
                 out.u64(index);
             }
@@ -78,7 +78,7 @@ impl TableIndexes {
         let mut indexes = TableIndexes::default();
         indexes.set(KV, from.u64("kv index")?);
         indexes.set(TOMBSTONES, from.u64("tombstones index")?);
-        indexes.floor = from.u64("index floor")?;
+        indexes.reaped_tombstone_index = from.u64("index floor")?;
         match version {
             FORMAT_KEYS_ONLY => {}
             FORMAT_ALL_TABLES => {
@@ -90,7 +90,7 @@ impl TableIndexes {
             }
             found => return Err(DecodeError::unknown("version of the table indexes", found, FORMAT_ALL_TABLES)),
         }
-        from.end("table indexes")?;
+        from.expect_end("table indexes")?;
         Ok(indexes)
     }
 }
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn the_keys_only_format_is_stable() {
-        let mut indexes = TableIndexes { floor: 1, ..TableIndexes::default() };
+        let mut indexes = TableIndexes { reaped_tombstone_index: 1, ..TableIndexes::default() };
         indexes.set(KV, 300);
         indexes.set(TOMBSTONES, 2);
         assert_eq!(indexes.encode(), [1, 0xac, 2, 2, 1]);

@@ -53,21 +53,24 @@ mod view;
 mod writes;
 
 pub use acl::{
-    ACL_LOGINS_MAX, ACL_ROWS_MAX, ANONYMOUS, AclBindTo, AclBinding, AclChecked, AclMethod, AclMode, AclPolicy, AclRole,
-    AclToken, AclWrite, EnableAcl, Identities, Level, MANAGEMENT, MANAGEMENT_NAME, MANAGEMENT_RULES, NodeIdentity,
-    Permissions, ResolvedToken, Resource, Rule, ServiceIdentity,
+    ACL_ROWS_MAX, ANONYMOUS_ACCESSOR, AUTH_METHODS_OR_RULES_MAX, AclAuthMethod, AclBindType, AclBindingRule,
+    AclChecked, AclMode, AclPolicy, AclRole, AclToken, AclWrite, EnableAcl, Identities, Level, MANAGEMENT_POLICY_ID,
+    MANAGEMENT_POLICY_NAME, MANAGEMENT_RULES, NodeIdentity, Permissions, ResolvedToken, Resource, Rule,
+    ServiceIdentity,
 };
 pub use agent_host::{AgentHost, RemoveAgent};
-pub use audit::{AUDIT_EVENTS_MAX, AUDIT_ROWS_MAX, AUDIT_TEXT_BYTES_MAX, AuditEvent, AuditId, AuditRow, PruneAudit};
+pub use audit::{
+    AUDIT_BATCH_EVENTS_MAX, AUDIT_ROWS_MAX, AUDIT_TEXT_BYTES_MAX, AuditEvent, AuditId, AuditRow, PruneAudit,
+};
 pub use author::{Attribution, Author, KeepHistory};
 pub use batch::Batch;
 pub use catalog::{
     CatalogOp, CatalogRow, CatalogSummary, CatalogTable, CatalogVerb, CatalogWrite, CheckReport, Deregistration,
     HostRows, Instance, Node, NodeSummary, Registration, SERF_HEALTH, Service, ServiceSummary,
 };
-pub use changes::{Changes, SessionChange, SessionEnd, WatchKind};
+pub use changes::{Changes, SessionChange, SessionEndReason, WatchKind};
 pub use check::{Check, CheckStatus, Origin};
-pub use cluster_record::{RECORD_BYTES_MAX, WriteRecord};
+pub use cluster_record::{RECORD_BYTES_MAX, WriteClusterRecord};
 pub use codec::{DecodeError, Reader, Writer};
 pub use command::{Command, grows_state, lacks_acl_check};
 pub use digest::{CheckPoint, Digest, Digester};
@@ -76,12 +79,12 @@ pub use event::{EVENTS_MAX, Event};
 pub use fields::{Decode, Encode, decode_versioned, encode_versioned, encoded};
 pub use ids::Index;
 pub use join_token::{
-    CreateJoinToken, JOIN_TOKEN_UNTIL_REVOKED, JOIN_TOKEN_USES_ANY, JOIN_TOKEN_USES_MAX, JOIN_TOKENS_MAX, JoinToken,
-    JoinTokenRevoked, JoinTokenUse, RevokeJoinToken, UseJoinToken,
+    CreateJoinToken, JOIN_TOKEN_UNTIL_REVOKED, JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JOIN_TOKENS_MAX,
+    JoinToken, JoinTokenRevocation, JoinTokenUse, RevokeJoinToken, UseJoinToken,
 };
 pub use kv::{
-    ChangeKind, EXCLUSIONS_MAX, Entry, EntryList, ForgetHistory, KeyChange, Keys, KvBatch, KvBatchOutcome, KvWrite,
-    ListIndex, ListLimit, OldValue, Part, STEP_KEYS_MAX, WriteInfo,
+    ChangeKind, DeletionTarget, EXCLUSIONS_MAX, Entry, EntryList, ForgetHistory, KeyChange, KeyList, KvBatch,
+    KvBatchOutcome, KvWrite, ListIndexScan, ListLimit, OldValue, STEP_KEYS_MAX, WriteInfo,
 };
 pub use lock::LockWrite;
 pub use members::{AdmitMember, FormCluster, Member, RetireMember};
@@ -89,17 +92,17 @@ pub use outcome::{JoinRole, JoinTokenRefusal, Outcome, TxnEntry, TxnFailure, Txn
 pub use prepared_query::{PREPARED_QUERIES_MAX, PreparedQuery, PreparedQueryWrite};
 pub use proposal::{NotApplied, Proposal};
 pub use records::Loader;
-pub use restore::{EndHolders, Restore, StagedEntry};
-pub use rows::{NAME_BYTES_MAX, Pairs, ROW_BYTES_MAX, Row, StoredRow};
+pub use restore::{EndSessionsAndRestore, Restore, StagedEntry};
+pub use rows::{NAME_BYTES_MAX, ROW_BYTES_MAX, Row, StoredRow, StringPairs};
 pub use scan::Record;
 pub use schema::KEY_BYTES_MAX;
 pub use session::{Behavior, ExpireSessions, SESSIONS_MAX, Session, SessionWrite};
-pub use split_group::{GroupPart, divide_group, shared_commands};
+pub use split_group::{GroupPart, divide_group, groupable_commands};
 pub use store::Store;
-pub use times::{Times, command_of, stamp, times_of};
+pub use times::{CommandTimes, command_of_entry, prepend_times, times_of_entry};
 pub use txn::{TXN_RESULT_BYTES_MAX, TxnOp, TxnOutcome};
 pub use version::{
-    UpgradeCluster, VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CHECK_POINTS, VERSION_OF_CUT_OFF,
+    UpgradeCluster, VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CHECK_POINTS, VERSION_OF_QUORUM_LOSS_FLAG,
     VERSION_OF_SEGMENTS, VERSION_OF_SESSIONS, version_features,
 };
-pub use view::{Position, View};
+pub use view::{RaftPosition, View};

@@ -5,8 +5,8 @@
 
 use crate::codec::{DecodeError, Reader};
 use crate::fields::{Decode, encoded, fields};
-use crate::kv::{self, Head, tombstone};
-use crate::proposal::{ChangedRows, Extent, LogCommand, written};
+use crate::kv::{self, EntryHead, tombstone};
+use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_written};
 use crate::schema::{KEYS_BY_SESSION, KV, LOCK_DELAYS, LOCK_DELAYS_BY_END, LOCK_INDEXES, SESSIONS, SM, sm};
 use crate::version::VERSION_OF_SESSIONS;
 use crate::writes::Writes;
@@ -48,31 +48,31 @@ impl Proposal for LockWrite<'_> {
     const SINCE: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = true;
 
-    fn label_position(&self) -> usize {
+    fn metric_label_position(&self) -> usize {
         usize::from(!self.acquire)
     }
 
     fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
-        written(reply)
+        expect_written(reply)
     }
 }
 
 impl<'a> LogCommand<'a> for LockWrite<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        if let Some(why) = kv::refusal(self.key) {
+        if let Some(why) = kv::invalid_key_reason(self.key) {
             return Ok(Outcome::Refused(why));
         }
-        Ok(match write(w, index, self)? {
+        Ok(match acquire_or_release(w, index, self)? {
             Ok(_) => Outcome::Written(true),
             Err(LockRefusal::InvalidSession) => {
                 Outcome::Refused(format!("invalid session \"{}\"", SessionId(self.session)))
             }
-            Err(LockRefusal::Held | LockRefusal::Delayed | LockRefusal::NotHeld) => Outcome::Written(false),
+            Err(LockRefusal::HeldByOther | LockRefusal::InLockDelay | LockRefusal::NotHeld) => Outcome::Written(false),
         })
     }
 
     fn changed_rows(&self) -> Option<ChangedRows<'a>> {
-        Some(ChangedRows::Known(Extent::Row, vec![(KV, self.key.into())]))
+        Some(ChangedRows::Known(ChangeScope::SingleRow, vec![(KV, self.key.into())]))
     }
 }
 
@@ -82,23 +82,27 @@ pub(crate) enum LockRefusal {
     /// The session does not exist.
     InvalidSession,
     /// Another session holds the lock.
-    Held,
+    HeldByOther,
     /// The lock delay after the end of the last holder's session has not passed yet.
-    Delayed,
+    InLockDelay,
     /// The session does not hold the lock.
     NotHeld,
 }
 
 /// Acquires or releases a lock, and writes the value.
-pub(crate) fn write(
+pub(crate) fn acquire_or_release(
     w: &mut Writes<'_>,
     index: Index,
     lock: &LockWrite<'_>,
-) -> Result<Result<Head, LockRefusal>, StateError> {
+) -> Result<Result<EntryHead, LockRefusal>, StateError> {
     if lock.acquire { acquire(w, index, lock) } else { release(w, index, lock) }
 }
 
-fn acquire(w: &mut Writes<'_>, index: Index, lock: &LockWrite<'_>) -> Result<Result<Head, LockRefusal>, StateError> {
+fn acquire(
+    w: &mut Writes<'_>,
+    index: Index,
+    lock: &LockWrite<'_>,
+) -> Result<Result<EntryHead, LockRefusal>, StateError> {
     let LockWrite { key, value, flags, session, .. } = *lock;
     if w.tables.at(SESSIONS).get(&w.txn, &session)?.is_none() {
         return Ok(Err(LockRefusal::InvalidSession));
@@ -106,37 +110,41 @@ fn acquire(w: &mut Writes<'_>, index: Index, lock: &LockWrite<'_>) -> Result<Res
     let old = kv::get(&w.tables, &w.txn, key)?;
     let holder = old.and_then(|(head, _)| head.session);
     if holder.is_some_and(|holder| holder != session) {
-        return Ok(Err(LockRefusal::Held));
+        return Ok(Err(LockRefusal::HeldByOther));
     }
     if let Some((head, _)) = old.filter(|(head, old)| holder.is_some() && head.flags == flags && *old == value) {
         return Ok(Ok(head));
     }
     let old = old.map(|(head, _)| head);
     if holder.is_none() && is_delayed(w, key)? {
-        return Ok(Err(LockRefusal::Delayed));
+        return Ok(Err(LockRefusal::InLockDelay));
     }
     let lock_index = match old {
         Some(head) if holder.is_some() => head.lock_index,
         _ => next_lock_index(w, key, old.map_or(0, |head| head.lock_index))?,
     };
-    let before = old.unwrap_or_else(|| Head::new(index, flags));
-    let head = Head { flags, modify_index: index.get(), lock_index, session: Some(session), ..before };
-    kv::put(w, index, key, &head, value)?;
+    let before = old.unwrap_or_else(|| EntryHead::new(index, flags));
+    let head = EntryHead { flags, modify_index: index.get(), lock_index, session: Some(session), ..before };
+    kv::put_with_lock_change(w, index, key, &head, value)?;
     w.put(KEYS_BY_SESSION, &[&session, key].concat(), &[])?;
     w.indexes.set(KV, index.get());
     w.changes.keys.push(key.into());
     if old.is_none() {
-        tombstone::drop_for(w, key)?;
+        tombstone::remove_for_key(w, key)?;
     }
     Ok(Ok(head))
 }
 
-fn release(w: &mut Writes<'_>, index: Index, lock: &LockWrite<'_>) -> Result<Result<Head, LockRefusal>, StateError> {
+fn release(
+    w: &mut Writes<'_>,
+    index: Index,
+    lock: &LockWrite<'_>,
+) -> Result<Result<EntryHead, LockRefusal>, StateError> {
     let LockWrite { key, value, flags, session, .. } = *lock;
     let old = kv::get(&w.tables, &w.txn, key)?.map(|(head, _)| head);
     let Some(old) = old.filter(|head| head.session == Some(session)) else { return Ok(Err(LockRefusal::NotHeld)) };
-    let head = Head { flags, modify_index: index.get(), session: None, ..old };
-    kv::put(w, index, key, &head, value)?;
+    let head = EntryHead { flags, modify_index: index.get(), session: None, ..old };
+    kv::put_with_lock_change(w, index, key, &head, value)?;
     w.delete(KEYS_BY_SESSION, &[&session, key].concat())?;
     w.indexes.set(KV, index.get());
     w.changes.keys.push(key.into());
@@ -157,7 +165,7 @@ impl fmt::Display for SessionId {
 }
 
 /// Prevents every session from locking this key for `ms` milliseconds of the cluster clock.
-pub(crate) fn delay(w: &mut Writes<'_>, key: &[u8], ms: u64) -> Result<(), StateError> {
+pub(crate) fn start_lock_delay(w: &mut Writes<'_>, key: &[u8], ms: u64) -> Result<(), StateError> {
     let now = w.times.cluster_ms;
     prune_delays(w, now)?;
     let end = now.saturating_add(ms).to_be_bytes();
@@ -193,15 +201,15 @@ struct LockIndexFloor {
     /// The highest lock index of these keys.
     floor: u64,
     /// The number of stored lock indexes at which the next ones are removed.
-    indexes_max: u64,
+    prune_threshold: u64,
 }
 
-fields!(LockIndexFloor { floor, indexes_max });
+fields!(LockIndexFloor { floor, prune_threshold });
 
 impl LockIndexFloor {
-    fn of(record: Option<&[u8]>) -> Result<LockIndexFloor, StateError> {
+    fn from_record(record: Option<&[u8]>) -> Result<LockIndexFloor, StateError> {
         let Some(record) = record else {
-            return Ok(LockIndexFloor { floor: 0, indexes_max: LOCK_INDEXES_MAX });
+            return Ok(LockIndexFloor { floor: 0, prune_threshold: LOCK_INDEXES_MAX });
         };
         LockIndexFloor::get(&mut Reader::new(record), "lock indexes").map_err(|e| SM.damaged(e))
     }
@@ -209,16 +217,16 @@ impl LockIndexFloor {
 
 /// Returns this record with a floor of at least `lock_index`.
 pub(crate) fn with_raised_floor(record: Option<&[u8]>, lock_index: Index) -> Result<Vec<u8>, StateError> {
-    let forgotten = LockIndexFloor::of(record)?;
+    let forgotten = LockIndexFloor::from_record(record)?;
     Ok(encoded(&LockIndexFloor { floor: forgotten.floor.max(lock_index.get()), ..forgotten }))
 }
 
 /// Raises the lock indexes of all keys to `next`.
-pub(crate) fn raise_all(w: &mut Writes<'_>, next: Index) -> Result<(), StateError> {
-    let of_others = with_raised_floor(w.tables.at(SM).get(&w.txn, sm::LOCKS)?, next)?;
-    w.put(SM, sm::LOCKS, &[&of_others])?;
+pub(crate) fn raise_all_lock_indexes(w: &mut Writes<'_>, next: Index) -> Result<(), StateError> {
+    let of_others = with_raised_floor(w.tables.at(SM).get(&w.txn, sm::LOCK_INDEX_FLOOR_KEY)?, next)?;
+    w.put(SM, sm::LOCK_INDEX_FLOOR_KEY, &[&of_others])?;
     let mut keys = Vec::new();
-    for record in w.tables.at(LOCK_INDEXES).under(&w.txn, &[])? {
+    for record in w.tables.at(LOCK_INDEXES).scan_prefix(&w.txn, &[])? {
         keys.push(record?.0.to_vec());
     }
     keys.iter().try_for_each(|key| store_lock_index(w, key, next.get()))
@@ -226,10 +234,10 @@ pub(crate) fn raise_all(w: &mut Writes<'_>, next: Index) -> Result<(), StateErro
 
 fn next_lock_index(w: &mut Writes<'_>, key: &[u8], of_entry: u64) -> Result<u64, StateError> {
     let last = match w.tables.at(LOCK_INDEXES).get(&w.txn, key)? {
-        Some(record) => decode(record).map_err(|e| LOCK_INDEXES.damaged(e))?,
+        Some(record) => decode_lock_index(record).map_err(|e| LOCK_INDEXES.damaged(e))?,
         None => {
-            let forgotten = LockIndexFloor::of(w.tables.at(SM).get(&w.txn, sm::LOCKS)?)?;
-            if w.tables.at(LOCK_INDEXES).len(&w.txn)? >= forgotten.indexes_max {
+            let forgotten = LockIndexFloor::from_record(w.tables.at(SM).get(&w.txn, sm::LOCK_INDEX_FLOOR_KEY)?)?;
+            if w.tables.at(LOCK_INDEXES).len(&w.txn)? >= forgotten.prune_threshold {
                 prune_indexes(w, forgotten.floor)?
             } else {
                 forgotten.floor
@@ -249,23 +257,23 @@ pub(crate) fn store_lock_index(w: &mut Writes<'_>, key: &[u8], lock_index: u64) 
 /// Removes the lock indexes of deleted keys. Returns the new floor.
 fn prune_indexes(w: &mut Writes<'_>, mut floor: u64) -> Result<u64, StateError> {
     let mut gone = Vec::new();
-    for record in w.tables.at(LOCK_INDEXES).under(&w.txn, &[])? {
+    for record in w.tables.at(LOCK_INDEXES).scan_prefix(&w.txn, &[])? {
         let (key, record) = record?;
         if w.tables.at(KV).get(&w.txn, key)?.is_none() {
-            floor = floor.max(decode(record).map_err(|e| LOCK_INDEXES.damaged(e))?);
+            floor = floor.max(decode_lock_index(record).map_err(|e| LOCK_INDEXES.damaged(e))?);
             gone.push(key.to_vec());
         }
     }
     for key in gone {
         w.delete(LOCK_INDEXES, &key)?;
     }
-    let indexes_max = LOCK_INDEXES_MAX.max(2 * w.tables.at(LOCK_INDEXES).len(&w.txn)?);
-    w.put(SM, sm::LOCKS, &[&encoded(&LockIndexFloor { floor, indexes_max })])?;
+    let prune_threshold = LOCK_INDEXES_MAX.max(2 * w.tables.at(LOCK_INDEXES).len(&w.txn)?);
+    w.put(SM, sm::LOCK_INDEX_FLOOR_KEY, &[&encoded(&LockIndexFloor { floor, prune_threshold })])?;
     Ok(floor)
 }
 
 /// Decodes a separately stored lock index.
-pub(crate) fn decode(record: &[u8]) -> Result<u64, DecodeError> {
+pub(crate) fn decode_lock_index(record: &[u8]) -> Result<u64, DecodeError> {
     let bytes = record.try_into().map_err(|_| DecodeError::Invalid { what: "lock index" })?;
     Ok(u64::from_le_bytes(bytes))
 }

@@ -2,7 +2,7 @@
 
 use crate::codec::{DecodeError, Reader, Writer};
 use crate::fields::{Decode, Encode, fields};
-use crate::proposal::{LogCommand, done, proposal};
+use crate::proposal::{LogCommand, expect_no_result, proposal};
 use crate::schema::{MEMBERS, SM, sm};
 use crate::version::{self, VERSION_MIN};
 use crate::writes::Writes;
@@ -20,8 +20,8 @@ pub struct Member<'v> {
 }
 
 /// The first byte in the record of a retired node. Any other record is the node's name, and no text contains this byte.
-const RETIRED: u8 = 0xff;
-/// The version of the record, which follows [`RETIRED`].
+const TAG_RETIRED_NODE: u8 = 0xff;
+/// The version of the record, which follows [`TAG_RETIRED_NODE`].
 const RECORD_VERSION: u8 = 1;
 
 /// Forms the cluster. This is possible only once.
@@ -34,17 +34,17 @@ pub struct FormCluster {
 }
 
 /// The number for the first cluster version. The first release supports only this number.
-const FORM: u8 = 4;
+const TAG_FORM_CLUSTER: u8 = 4;
 /// The number for any other cluster version.
-const FORM_WITH_VERSION: u8 = 17;
+const TAG_FORM_WITH_VERSION: u8 = 17;
 
 impl Encode for FormCluster {
     fn put(&self, to: &mut Writer) {
         if self.version == VERSION_MIN {
-            to.u8(FORM);
+            to.u8(TAG_FORM_CLUSTER);
             to.raw(&self.cluster_id);
         } else {
-            to.u8(FORM_WITH_VERSION);
+            to.u8(TAG_FORM_WITH_VERSION);
             to.raw(&self.cluster_id);
             to.u32(self.version);
         }
@@ -55,7 +55,7 @@ impl Decode<'_> for FormCluster {
     fn get(from: &mut Reader<'_>, name: &'static str) -> Result<FormCluster, DecodeError> {
         let number = from.u8(name)?;
         let cluster_id = from.array("cluster id")?;
-        let version = if number == FORM { VERSION_MIN } else { from.u32("cluster version")? };
+        let version = if number == TAG_FORM_CLUSTER { VERSION_MIN } else { from.u32("cluster version")? };
         Ok(FormCluster { cluster_id, version })
     }
 }
@@ -67,18 +67,18 @@ impl Proposal for FormCluster {
     const SINCE: u32 = VERSION_MIN;
 
     fn outcome(reply: Outcome) -> Result<(), NotApplied> {
-        done(reply)
+        expect_no_result(reply)
     }
 }
 
 impl LogCommand<'_> for FormCluster {
     fn apply(&self, w: &mut Writes<'_>, _: Index) -> Result<Outcome, StateError> {
         let FormCluster { cluster_id, version } = self;
-        match w.tables.at(SM).get(&w.txn, sm::CLUSTER_ID)? {
+        match w.tables.at(SM).get(&w.txn, sm::CLUSTER_ID_KEY)? {
             Some(formed) if formed == cluster_id => Ok(Outcome::None),
             Some(_) => Ok(Outcome::Refused("the cluster is already formed, under another id".to_owned())),
             None => {
-                w.tables.at(SM).put(&mut w.txn, sm::CLUSTER_ID, cluster_id)?;
+                w.tables.at(SM).put(&mut w.txn, sm::CLUSTER_ID_KEY, cluster_id)?;
                 version::raise(w, *version)?;
                 Ok(Outcome::None)
             }
@@ -118,7 +118,7 @@ impl<'a> LogCommand<'a> for AdmitMember<'a> {
             requested_id
         } else {
             let highest = match w.tables.at(MEMBERS).last(&w.txn)? {
-                Some((key, _)) => granted_id(key).map_err(|e| MEMBERS.damaged(e))?,
+                Some((key, _)) => node_id_from_key(key).map_err(|e| MEMBERS.damaged(e))?,
                 None => 0,
             };
             match highest.max(index.get()).checked_add(1) {
@@ -129,7 +129,7 @@ impl<'a> LogCommand<'a> for AdmitMember<'a> {
             }
         };
         w.tables.at(MEMBERS).put(&mut w.txn, &node_id.to_be_bytes(), name.as_bytes())?;
-        w.changes.cluster = true;
+        w.changes.affects_cluster_metadata = true;
         Ok(Outcome::Admitted { node_id })
     }
 }
@@ -143,7 +143,7 @@ pub struct RetireMember {
 
 fields!(RetireMember { node_id });
 
-proposal!(RetireMember: 15, "retire", since VERSION_MIN, done -> ());
+proposal!(RetireMember: 15, "retire", since VERSION_MIN, expect_no_result -> ());
 
 impl LogCommand<'_> for RetireMember {
     fn apply(&self, w: &mut Writes<'_>, _: Index) -> Result<Outcome, StateError> {
@@ -155,26 +155,26 @@ impl LogCommand<'_> for RetireMember {
         if node.retired {
             return Ok(Outcome::None);
         }
-        let record = [&[RETIRED, RECORD_VERSION], node.name.as_bytes()].concat();
+        let record = [&[TAG_RETIRED_NODE, RECORD_VERSION], node.name.as_bytes()].concat();
         w.tables.at(MEMBERS).put(&mut w.txn, &key, &record)?;
-        w.changes.cluster = true;
+        w.changes.affects_cluster_metadata = true;
         Ok(Outcome::None)
     }
 }
 
-fn granted_id(key: &[u8]) -> Result<u64, DecodeError> {
+fn node_id_from_key(key: &[u8]) -> Result<u64, DecodeError> {
     let bytes = key.try_into().map_err(|_| DecodeError::Invalid { what: "node id" })?;
     Ok(u64::from_be_bytes(bytes))
 }
 
 /// Decodes a member.
 pub(crate) fn decode<'t>(key: &[u8], record: &'t [u8]) -> Result<Member<'t>, DecodeError> {
-    let id = granted_id(key)?;
+    let id = node_id_from_key(key)?;
     let mut from = Reader::new(record);
-    let retired = record.first() == Some(&RETIRED);
+    let retired = record.first() == Some(&TAG_RETIRED_NODE);
     if retired {
         from.u8("mark")?;
-        from.version("node record version", RECORD_VERSION)?;
+        from.expect_version("node record version", RECORD_VERSION)?;
     }
     let name = std::str::from_utf8(from.rest()).map_err(|_| DecodeError::Invalid { what: "node name" })?;
     Ok(Member { id, name, retired })
@@ -183,7 +183,7 @@ pub(crate) fn decode<'t>(key: &[u8], record: &'t [u8]) -> Result<Member<'t>, Dec
 impl View {
     /// Returns the id of the cluster that this state belongs to.
     pub fn cluster_id(&self) -> Result<Option<[u8; 16]>, StateError> {
-        let Some(record) = self.store.tables.at(SM).get(&self.txn, sm::CLUSTER_ID)? else {
+        let Some(record) = self.store.tables.at(SM).get(&self.txn, sm::CLUSTER_ID_KEY)? else {
             return Ok(None);
         };
         let id = record.try_into().map_err(|_| SM.damaged(DecodeError::Invalid { what: "cluster id" }))?;
@@ -199,7 +199,7 @@ impl View {
 
     /// Returns all current and former members, ordered by id.
     pub fn members(&self) -> Result<Vec<Member<'_>>, StateError> {
-        let records = self.store.tables.at(MEMBERS).under(&self.txn, &[])?;
+        let records = self.store.tables.at(MEMBERS).scan_prefix(&self.txn, &[])?;
         let node = |(key, value)| decode(key, value).map_err(|e| MEMBERS.damaged(e));
         records.map(|record| record.and_then(node)).collect()
     }

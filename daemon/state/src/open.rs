@@ -1,6 +1,6 @@
 //! Opens a store: creates missing tables, and refuses the data of a newer binary.
 
-use crate::checksum::Root;
+use crate::checksum::RootDatabase;
 use crate::schema::{FORMAT, SM, TABLES, Tables, check_format, sm};
 use crate::store::Store;
 use crate::{StateError, version};
@@ -12,10 +12,10 @@ use std::sync::Arc;
 impl Store {
     /// Opens the tables and creates missing ones. The environment needs `max_dbs` >= 64.
     pub fn open(env: Env<WithoutTls>) -> Result<Store, StateError> {
-        let (root, tables) = create_tables(&env)?;
-        let store = Store { env, tables, root, damage: Arc::default() };
+        let (root_db, tables) = create_tables(&env)?;
+        let store = Store { env, tables, root_db, damage: Arc::default() };
         check_or_write_format(&store)?;
-        version::check(store.view()?.cluster_version()?)?;
+        version::check_supported(store.view()?.cluster_version()?)?;
         Ok(store)
     }
 }
@@ -28,7 +28,7 @@ fn check_or_write_format(store: &Store) -> Result<(), StateError> {
     }
     for id in TABLES {
         if store.tables.at(id).len(&txn)? > 0 {
-            return Err(StateError::Format { found: 0, known: u64::from(FORMAT) });
+            return Err(StateError::UnsupportedFormat { found: 0, supported: u64::from(FORMAT) });
         }
     }
     store.tables.at(SM).put(&mut txn, sm::FORMAT, &[FORMAT])?;
@@ -36,29 +36,29 @@ fn check_or_write_format(store: &Store) -> Result<(), StateError> {
 }
 
 /// Passes the error of the failed table through heed's closure.
-struct OpenFailed(StateError);
+struct OpenTableError(StateError);
 
-impl From<heed::Error> for OpenFailed {
+impl From<heed::Error> for OpenTableError {
     fn from(source: heed::Error) -> Self {
-        OpenFailed(StateError::Commit { source })
+        OpenTableError(StateError::Commit { source })
     }
 }
 
-fn create_tables(env: &Env<WithoutTls>) -> Result<(Root, Tables), StateError> {
-    let txn = env.write_txn().map_err(|source| StateError::Begin { kind: "write", source })?;
+fn create_tables(env: &Env<WithoutTls>) -> Result<(RootDatabase, Tables), StateError> {
+    let txn = env.write_txn().map_err(|source| StateError::BeginTxn { kind: "write", source })?;
     let opened = env.create_databases_and_commit(txn, |opener, txn| {
         let mut handles = Vec::with_capacity(TABLES.len());
         for table in TABLES {
             let handle = opener.create_database::<Bytes, Bytes>(txn, Some(table.name));
-            handles.push(handle.map_err(|source| OpenFailed(StateError::OpenTable { table: table.name, source }))?);
+            handles.push(handle.map_err(|source| OpenTableError(StateError::OpenTable { table: table.name, source }))?);
         }
         let handles: [_; TABLES.len()] = handles.try_into().expect("one handle for each table");
         let root = opener.create_database::<Bytes, Bytes>(txn, None)?;
-        Ok::<_, OpenFailed>(CommitOrAbort::<_, Infallible>::Commit((root, handles)))
+        Ok::<_, OpenTableError>(CommitOrAbort::<_, Infallible>::Commit((root, handles)))
     });
     match opened {
         Ok(CommitOrAbort::Commit((root, handles))) => Ok((root, Tables(handles))),
         Ok(CommitOrAbort::Abort(never)) => match never {},
-        Err(OpenFailed(error)) => Err(error),
+        Err(OpenTableError(error)) => Err(error),
     }
 }

@@ -5,8 +5,8 @@
 use crate::changes::WatchKind;
 use crate::codec::DecodeError;
 use crate::fields::{fields, variants};
-use crate::proposal::{ChangedRows, Extent, LogCommand, written};
-use crate::rows::{self, Row, name_refusal, size_refusal};
+use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_written};
+use crate::rows::{self, Row, invalid_name_reason, too_large_reason};
 use crate::schema::{PREPARED_QUERIES, PREPARED_QUERIES_BY_NAME};
 use crate::version::VERSION_OF_SESSIONS;
 use crate::writes::Writes;
@@ -61,7 +61,7 @@ impl Proposal for PreparedQueryWrite<'_> {
     const GROUPABLE: bool = true;
 
     fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
-        written(reply)
+        expect_written(reply)
     }
 }
 
@@ -78,18 +78,18 @@ impl<'a> LogCommand<'a> for PreparedQueryWrite<'a> {
                 put(w, index, query)
             }
             PreparedQueryWrite::Update(query) => {
-                let Some(name) = name_of(w, query.id)? else { return Ok(Outcome::Written(false)) };
+                let Some(name) = query_name_by_id(w, query.id)? else { return Ok(Outcome::Written(false)) };
                 let outcome = put(w, index, query)?;
                 if outcome == Outcome::Written(true) && !name.eq_ignore_ascii_case(query.name) {
-                    w.delete(PREPARED_QUERIES_BY_NAME, &by_name(&name))?;
+                    w.delete(PREPARED_QUERIES_BY_NAME, &name_lookup_key(&name))?;
                 }
                 Ok(outcome)
             }
             PreparedQueryWrite::Delete { id } => {
-                let Some(name) = name_of(w, *id)? else { return Ok(Outcome::Written(false)) };
+                let Some(name) = query_name_by_id(w, *id)? else { return Ok(Outcome::Written(false)) };
                 w.delete(PREPARED_QUERIES, id)?;
-                w.delete(PREPARED_QUERIES_BY_NAME, &by_name(&name))?;
-                touch(w, index, *id);
+                w.delete(PREPARED_QUERIES_BY_NAME, &name_lookup_key(&name))?;
+                record_query_change(w, index, *id);
                 Ok(Outcome::Written(true))
             }
         }
@@ -99,37 +99,38 @@ impl<'a> LogCommand<'a> for PreparedQueryWrite<'a> {
         let (PreparedQueryWrite::Create(PreparedQuery { id, .. })
         | PreparedQueryWrite::Update(PreparedQuery { id, .. })
         | PreparedQueryWrite::Delete { id }) = self;
-        Some(ChangedRows::Known(Extent::Row, vec![(PREPARED_QUERIES, id.to_vec().into())]))
+        Some(ChangedRows::Known(ChangeScope::SingleRow, vec![(PREPARED_QUERIES, id.to_vec().into())]))
     }
 }
 
 fn put(w: &mut Writes<'_>, index: Index, query: &PreparedQuery<'_>) -> Result<Outcome, StateError> {
-    let refusal = name_refusal("the name of the query", query.name).or_else(|| size_refusal("the query", query));
+    let refusal =
+        invalid_name_reason("the name of the query", query.name).or_else(|| too_large_reason("the query", query));
     if let Some(why) = refusal {
         return Ok(Outcome::Refused(why));
     }
-    let name = by_name(query.name);
+    let name = name_lookup_key(query.name);
     if w.tables.at(PREPARED_QUERIES_BY_NAME).get(&w.txn, &name)?.is_some_and(|id| id != query.id) {
         return Ok(Outcome::Refused(format!("name '{}' aliases an existing query name", query.name)));
     }
     rows::put(w, index, PREPARED_QUERIES, &query.id, query)?;
     w.put(PREPARED_QUERIES_BY_NAME, &name, &[&query.id])?;
-    touch(w, index, query.id);
+    record_query_change(w, index, query.id);
     Ok(Outcome::Written(true))
 }
 
-fn touch(w: &mut Writes<'_>, index: Index, id: [u8; 16]) {
+fn record_query_change(w: &mut Writes<'_>, index: Index, id: [u8; 16]) {
     w.indexes.set(PREPARED_QUERIES, index.get());
     w.changes.rows.push((WatchKind::PreparedQueries, id.into()));
 }
 
-fn name_of(w: &Writes<'_>, id: [u8; 16]) -> Result<Option<String>, StateError> {
+fn query_name_by_id(w: &Writes<'_>, id: [u8; 16]) -> Result<Option<String>, StateError> {
     let query = rows::get::<PreparedQuery<'_>>(&w.tables, &w.txn, PREPARED_QUERIES, &id)?;
     Ok(query.map(|row| row.value.name.to_owned()))
 }
 
 /// Returns the key for a name. It begins with a zero byte, because a template may have an empty name, but a key must not be empty.
-fn by_name(name: &str) -> Vec<u8> {
+fn name_lookup_key(name: &str) -> Vec<u8> {
     rows::key(&["", name])
 }
 
@@ -150,8 +151,8 @@ impl View {
     }
 
     /// Returns the prepared query for a name: the query with exactly this name, else the template with the longest prefix of it.
-    pub fn prepared_query_for(&self, name: &str) -> Result<Option<Row<PreparedQuery<'_>>>, StateError> {
-        let mut key = by_name(name);
+    pub fn prepared_query_matching(&self, name: &str) -> Result<Option<Row<PreparedQuery<'_>>>, StateError> {
+        let mut key = name_lookup_key(name);
         let whole = key.len();
         while !key.is_empty() {
             if let Some(id) = self.store.tables.at(PREPARED_QUERIES_BY_NAME).get(&self.txn, &key)? {

@@ -22,13 +22,13 @@ pub trait Proposal: Encode {
     const GROUPABLE: bool = false;
 
     /// Returns the position of this variant in [`Proposal::LABELS`].
-    fn label_position(&self) -> usize {
+    fn metric_label_position(&self) -> usize {
         0
     }
 
     /// Returns the name of this variant in metrics.
     fn label(&self) -> &'static str {
-        Self::LABELS[self.label_position()]
+        Self::LABELS[self.metric_label_position()]
     }
 
     /// Returns the first cluster version that has this variant.
@@ -60,7 +60,7 @@ pub(crate) trait LogCommand<'a>: Proposal + Decode<'a> {
 #[derive(Debug)]
 pub(crate) enum ChangedRows<'a> {
     /// These rows, by table and key, and the rows that depend on them.
-    Known(Extent, Vec<(TableId, Cow<'a, [u8]>)>),
+    Known(ChangeScope, Vec<(TableId, Cow<'a, [u8]>)>),
     /// Any number of rows, which depend on the state.
     Unknown,
 }
@@ -68,15 +68,15 @@ pub(crate) enum ChangedRows<'a> {
 /// The rows that change together with a changed row. Only commands of the same extent can share a log entry, because commands of different
 /// extents may change the same rows. For example, only the state knows which keys change when a session ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Extent {
+pub(crate) enum ChangeScope {
     /// No other rows.
-    Row,
+    SingleRow,
     /// A session that ends, with the keys that it holds.
     EndedSession,
     /// A host, with its services and checks.
-    Host,
+    WholeHost,
     /// A check, with the keys of the sessions that depend on it.
-    Check,
+    CheckAndLockedKeys,
 }
 
 /// The reason why a command in the log had no effect.
@@ -87,33 +87,33 @@ pub enum NotApplied {
     Refused(String),
     /// This command cannot have the received outcome, so the leader runs a different version of the binary.
     #[error("the leader answered {0:?}, which is not an outcome of this command")]
-    Unexpected(Outcome),
+    UnexpectedOutcome(Outcome),
 }
 
 impl From<Outcome> for NotApplied {
     fn from(outcome: Outcome) -> NotApplied {
         match outcome {
             Outcome::Refused(why) => NotApplied::Refused(why),
-            other => NotApplied::Unexpected(other),
+            other => NotApplied::UnexpectedOutcome(other),
         }
     }
 }
 
-pub(crate) fn done(outcome: Outcome) -> Result<(), NotApplied> {
+pub(crate) fn expect_no_result(outcome: Outcome) -> Result<(), NotApplied> {
     if outcome == Outcome::None { Ok(()) } else { Err(outcome.into()) }
 }
 
-pub(crate) fn written(outcome: Outcome) -> Result<bool, NotApplied> {
+pub(crate) fn expect_written(outcome: Outcome) -> Result<bool, NotApplied> {
     if let Outcome::Written(written) = outcome { Ok(written) } else { Err(outcome.into()) }
 }
 
 /// Converts the outcome of a command. A command that creates something has no result; one that changes or removes something returns whether
 /// the object existed.
-pub(crate) fn done_or_written(outcome: Outcome) -> Result<bool, NotApplied> {
-    if outcome == Outcome::None { Ok(true) } else { written(outcome) }
+pub(crate) fn expect_none_or_written(outcome: Outcome) -> Result<bool, NotApplied> {
+    if outcome == Outcome::None { Ok(true) } else { expect_written(outcome) }
 }
 
-/// Implements [`Proposal`] for a command with one number and one name in metrics, whose outcome [`done`] or [`written`] converts:
+/// Implements [`Proposal`] for a command with one number and one name in metrics, whose outcome [`expect_no_result`] or [`expect_written`] converts:
 /// `proposal!(Command: 1, "name", since VERSION, written -> bool)`.
 macro_rules! proposal {
     ($type:ty: $number:literal, $label:literal, since $since:ident, $convert:ident -> $outcome:ty) => {
@@ -132,14 +132,14 @@ macro_rules! proposal {
 pub(crate) use proposal;
 
 /// The version of the format, with which every command begins.
-pub(crate) const FORMAT: u8 = 1;
+pub(crate) const COMMAND_FORMAT_VERSION: u8 = 1;
 /// The number of a group: encoded commands that share one log entry.
-pub(crate) const GROUP: u8 = 20;
+pub(crate) const TAG_GROUP: u8 = 20;
 
 /// Appends the version of the format, the number of the command and its fields.
 pub(crate) fn encode_command(number: Option<u8>, fields: &(impl Encode + ?Sized), out: &mut Vec<u8>) {
-    let mut to = Writer::over(std::mem::take(out));
-    to.u8(FORMAT);
+    let mut to = Writer::from_buffer(std::mem::take(out));
+    to.u8(COMMAND_FORMAT_VERSION);
     number.into_iter().for_each(|number| to.u8(number));
     fields.put(&mut to);
     *out = to.into_vec();
@@ -148,7 +148,7 @@ pub(crate) fn encode_command(number: Option<u8>, fields: &(impl Encode + ?Sized)
 /// Reads a command from its number on.
 pub(crate) fn decode_command<'a, C: LogCommand<'a>>(from: &mut Reader<'a>) -> Result<C, DecodeError> {
     if let Some(number) = C::NUMBER {
-        from.version("command kind", number)?;
+        from.expect_version("command kind", number)?;
     }
     C::get(from, "operation")
 }
@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(KvWrite::outcome(Outcome::Written(true)), Ok(true));
         let refused = KvWrite::outcome(Outcome::Refused("no key".to_owned())).expect_err("a refusal is no outcome");
         assert_eq!(refused.to_string(), "no key");
-        assert!(matches!(KvWrite::outcome(Outcome::None), Err(NotApplied::Unexpected(Outcome::None))));
-        assert!(matches!(CheckPoint::outcome(Outcome::Written(true)), Err(NotApplied::Unexpected(_))));
+        assert!(matches!(KvWrite::outcome(Outcome::None), Err(NotApplied::UnexpectedOutcome(Outcome::None))));
+        assert!(matches!(CheckPoint::outcome(Outcome::Written(true)), Err(NotApplied::UnexpectedOutcome(_))));
     }
 }

@@ -12,19 +12,20 @@ use crate::store::Store;
 use crate::table::TableId;
 use crate::version::VERSION_OF_SESSIONS;
 use crate::{
-    AclBinding, AclMethod, AclPolicy, AclRole, AclToken, AgentHost, Check, Event, Index, Node, PreparedQuery, Service,
-    Session, StateError, Times, View, audit, cluster_record, join_token, kv, lock, members, rows, version,
+    AclAuthMethod, AclBindingRule, AclPolicy, AclRole, AclToken, AgentHost, Check, CommandTimes, Event, Index, Node,
+    PreparedQuery, Service, Session, StateError, View, audit, cluster_record, join_token, kv, lock, members, rows,
+    version,
 };
 
 /// The size of a [`Loader`]'s transactions, which limits their memory.
-const COMMIT_RECORDS: u64 = 20_000;
-const COMMIT_BYTES: usize = 8 << 20;
+const RECORDS_PER_COMMIT: u64 = 20_000;
+const BYTES_PER_COMMIT: usize = 8 << 20;
 
 impl Record<'_> {
     /// Returns the times of the last command, if this is the record that contains them.
-    pub fn times(&self) -> Option<Times> {
-        let is_it = self.table == SM.number && self.key == sm::TIMES;
-        if is_it { Times::decode(Some(self.value)).ok() } else { None }
+    pub fn last_command_times(&self) -> Option<CommandTimes> {
+        let is_it = self.table == SM.number && self.key == sm::COMMAND_TIMES_KEY;
+        if is_it { CommandTimes::decode(Some(self.value)).ok() } else { None }
     }
 }
 
@@ -32,7 +33,7 @@ impl View {
     /// Calls `each` for every record of a state whose log continues at `next`. Clients may have seen indexes and lock indexes of a lost log
     /// that this state never had. Every lock that is acquired later therefore gets a lock index above `next`. This is sufficient, because a
     /// lock index is never higher than the index of its log entry.
-    pub fn records_continued<E: From<StateError>>(
+    pub fn records_after_index_jump<E: From<StateError>>(
         &self,
         next: Index,
         mut each: impl FnMut(Record<'_>) -> Result<(), E>,
@@ -41,8 +42,9 @@ impl View {
             return self.records(each);
         }
         let of_each_key = next.get().to_le_bytes();
-        let of_others = lock::with_raised_floor(self.store.tables.at(SM).get(&self.txn, sm::LOCKS)?, next)?;
-        let of_others = Record { table: SM.number, key: sm::LOCKS, value: &of_others };
+        let of_others =
+            lock::with_raised_floor(self.store.tables.at(SM).get(&self.txn, sm::LOCK_INDEX_FLOOR_KEY)?, next)?;
+        let of_others = Record { table: SM.number, key: sm::LOCK_INDEX_FLOOR_KEY, value: &of_others };
         let mut is_put = false;
         self.records(|record| {
             let place = (record.table, record.key);
@@ -64,8 +66,8 @@ impl View {
 pub struct Loader<'s> {
     store: &'s Store,
     txn: Option<WriteTxn<'s>>,
-    last: Option<(TableId, Vec<u8>)>,
-    records: u64,
+    last_table_and_key: Option<(TableId, Vec<u8>)>,
+    record_count: u64,
     uncommitted_records: u64,
     uncommitted_bytes: usize,
 }
@@ -77,12 +79,19 @@ impl<'s> Loader<'s> {
         for id in TABLES {
             let expected = if id == SM { 1 } else { 0 };
             if store.tables.at(id).len(&txn)? > expected {
-                return Err(StateError::NotEmpty { table: id.name });
+                return Err(StateError::TableNotEmpty { table: id.name });
             }
         }
         // The format record is loaded with the other records. Without it, a partly filled store cannot be opened.
         store.tables.at(SM).clear(&mut txn)?;
-        Ok(Loader { store, txn: Some(txn), last: None, records: 0, uncommitted_records: 0, uncommitted_bytes: 0 })
+        Ok(Loader {
+            store,
+            txn: Some(txn),
+            last_table_and_key: None,
+            record_count: 0,
+            uncommitted_records: 0,
+            uncommitted_bytes: 0,
+        })
     }
 
     /// Appends one record. The loader commits after a certain number of records or bytes, to limit its memory.
@@ -94,10 +103,10 @@ impl<'s> Loader<'s> {
             None => self.store.write_txn()?,
         };
         self.store.tables.at(id).append(&mut txn, record.key, record.value)?;
-        self.records += 1;
+        self.record_count += 1;
         self.uncommitted_records += 1;
         self.uncommitted_bytes += record.key.len() + record.value.len();
-        if self.uncommitted_records >= COMMIT_RECORDS || self.uncommitted_bytes >= COMMIT_BYTES {
+        if self.uncommitted_records >= RECORDS_PER_COMMIT || self.uncommitted_bytes >= BYTES_PER_COMMIT {
             txn.commit()?;
             self.uncommitted_records = 0;
             self.uncommitted_bytes = 0;
@@ -114,29 +123,29 @@ impl<'s> Loader<'s> {
             None => self.store.write_txn()?,
         };
         if self.store.tables.at(SM).get(&txn, sm::FORMAT)?.is_none() {
-            return Err(StateError::Format { found: 0, known: u64::from(FORMAT) });
+            return Err(StateError::UnsupportedFormat { found: 0, supported: u64::from(FORMAT) });
         }
         txn.commit()?;
-        Ok(self.records)
+        Ok(self.record_count)
     }
 
     /// Checks a record. A record of a newer version is refused here, and not later when it is read.
     fn check(&mut self, id: TableId, record: &Record<'_>) -> Result<(), StateError> {
-        let is_after = match &self.last {
+        let is_after = match &self.last_table_and_key {
             Some((last_id, last_key)) => (*last_id, last_key.as_slice()) < (id, record.key),
             None => true,
         };
         if !is_after {
-            return Err(StateError::Order { table: id.name });
+            return Err(StateError::RecordOutOfOrder { table: id.name });
         }
         if id == SM && record.key == sm::FORMAT {
             check_format(record.value)?;
         }
-        if id == SM && record.key == sm::CLUSTER_VERSION {
+        if id == SM && record.key == sm::CLUSTER_VERSION_KEY {
             version::check_record(record.value)?;
         }
-        check_value(id, record).map_err(|e| id.damaged(e))?;
-        match &mut self.last {
+        check_value_readable(id, record).map_err(|e| id.damaged(e))?;
+        match &mut self.last_table_and_key {
             Some((last_id, last_key)) => {
                 *last_id = id;
                 last_key.clear();
@@ -149,10 +158,10 @@ impl<'s> Loader<'s> {
 }
 
 /// Checks that this version of the binary can read the record.
-fn check_value(id: TableId, record: &Record<'_>) -> Result<(), DecodeError> {
+fn check_value_readable(id: TableId, record: &Record<'_>) -> Result<(), DecodeError> {
     match id {
-        KV => kv::history::check_record(record.value),
-        KV_CHANGES => kv::history::check_change(record.value),
+        KV => kv::history::check_record_readable(record.value),
+        KV_CHANGES => kv::history::check_change_readable(record.value),
         MEMBERS => members::decode(record.key, record.value).map(drop),
         JOIN_TOKENS => join_token::decode(record.key, record.value).map(drop),
         AUDIT => audit::decode(record.key, record.value).map(drop),
@@ -166,8 +175,8 @@ fn check_value(id: TableId, record: &Record<'_>) -> Result<(), DecodeError> {
         ACL_TOKENS => rows::decode::<AclToken<'_>>(record.value).map(drop),
         ACL_POLICIES => rows::decode::<AclPolicy<'_>>(record.value).map(drop),
         ACL_ROLES => rows::decode::<AclRole<'_>>(record.value).map(drop),
-        ACL_METHODS => rows::decode::<AclMethod<'_>>(record.value).map(drop),
-        ACL_BINDINGS => rows::decode::<AclBinding<'_>>(record.value).map(drop),
+        ACL_METHODS => rows::decode::<AclAuthMethod<'_>>(record.value).map(drop),
+        ACL_BINDINGS => rows::decode::<AclBindingRule<'_>>(record.value).map(drop),
         AGENTS => rows::decode::<AgentHost<'_>>(record.value).map(drop),
         // The other tables have only one format, or are checked when they are read. The test below lists them.
         _ => Ok(()),
@@ -179,7 +188,7 @@ mod tests {
     use super::*;
 
     /// Tables whose values have only one format, or are checked when they are read.
-    const UNCHECKED: [&str; 20] = [
+    const UNCHECKED_TABLES: [&str; 20] = [
         "sm",
         "tombstones",
         "tombstones_by_index",
@@ -204,9 +213,9 @@ mod tests {
 
     #[test]
     fn a_snapshot_with_values_of_an_unknown_version_is_refused() {
-        for id in TABLES.into_iter().filter(|id| !UNCHECKED.contains(&id.name)) {
+        for id in TABLES.into_iter().filter(|id| !UNCHECKED_TABLES.contains(&id.name)) {
             let record = Record { table: id.number, key: &[0; 8], value: &[0xff] };
-            assert!(check_value(id, &record).is_err(), "`check_value` needs a line for the table {}", id.name);
+            assert!(check_value_readable(id, &record).is_err(), "`check_value` needs a line for the table {}", id.name);
         }
     }
 }

@@ -7,8 +7,8 @@
 
 use crate::codec::{DecodeError, Reader, Writer};
 use crate::fields::{Encode, fields, variants};
-use crate::kv::{self, Head, tombstone};
-use crate::proposal::{GROUP, LogCommand, encoded_command};
+use crate::kv::{self, EntryHead, tombstone};
+use crate::proposal::{LogCommand, TAG_GROUP, encoded_command};
 use crate::schema::{KEYS_BY_SESSION, KV, LOCK_INDEXES, SM, STAGED, sm};
 use crate::table::TableId;
 use crate::version::{self, VERSION_MIN, VERSION_OF_SESSIONS};
@@ -17,8 +17,8 @@ use crate::{AclChecked, Index, NotApplied, Outcome, Proposal, SessionWrite, Stat
 
 const RECORD_VERSION: u8 = 1;
 /// The amount of data that is copied at a time during the commit, which limits the memory for the copy.
-const CHUNK_ENTRIES: usize = 1_000;
-const CHUNK_BYTES: usize = 4 << 20;
+const COPY_CHUNK_ENTRIES: usize = 1_000;
+const COPY_CHUNK_BYTES: usize = 4 << 20;
 
 /// An entry of an archive that is being restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,28 +74,28 @@ impl Proposal for Restore<'_> {
 /// Ends the sessions that hold keys, and then takes a step of the restore, in one log entry. With two entries, other sessions could lock the
 /// released keys in between, and would lose them unnoticed. The outcome is that of the step.
 #[derive(Debug, Clone, Copy)]
-pub struct EndHolders<'a> {
+pub struct EndSessionsAndRestore<'a> {
     /// The sessions.
-    pub holders: &'a [[u8; 16]],
+    pub session_ids: &'a [[u8; 16]],
     /// The step.
     pub step: &'a Restore<'a>,
 }
 
-impl Encode for EndHolders<'_> {
+impl Encode for EndSessionsAndRestore<'_> {
     fn put(&self, to: &mut Writer) {
         let ending = |id: &[u8; 16]| {
             let end = SessionWrite::End { id: *id, is_expired: false };
             // The node checked the permission to restore, which includes this. Leaders refuse changes of sessions without a check of
             // permissions.
-            encoded_command(&AclChecked { known_revocation: Index::new(u64::MAX), by: None, proposal: &end })
+            encoded_command(&AclChecked { known_revocation: Index::new(u64::MAX), attribution: None, proposal: &end })
         };
-        self.holders.iter().map(ending).chain([encoded_command(self.step)]).collect::<Vec<_>>().put(to);
+        self.session_ids.iter().map(ending).chain([encoded_command(self.step)]).collect::<Vec<_>>().put(to);
     }
 }
 
-impl Proposal for EndHolders<'_> {
+impl Proposal for EndSessionsAndRestore<'_> {
     type Outcome = u64;
-    const NUMBER: Option<u8> = Some(GROUP);
+    const NUMBER: Option<u8> = Some(TAG_GROUP);
     const LABELS: &'static [&'static str] = &["restore"];
     const SINCE: u32 = VERSION_OF_SESSIONS;
 
@@ -109,7 +109,9 @@ impl<'a> LogCommand<'a> for Restore<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
         match self {
             Restore::Begin { id } => begin(w, id),
-            Restore::Stage { id, .. } | Restore::Commit { id, .. } | Restore::Abort { id } if !is_current(w, id)? => {
+            Restore::Stage { id, .. } | Restore::Commit { id, .. } | Restore::Abort { id }
+                if !is_active_restore(w, id)? =>
+            {
                 let why = "this restore is no longer in progress, because another one has started, or it has ended; start \
                            it again";
                 Ok(Outcome::Refused(why.to_owned()))
@@ -117,7 +119,7 @@ impl<'a> LogCommand<'a> for Restore<'a> {
             Restore::Stage { entries, .. } => stage(w, entries),
             Restore::Commit { entries, .. } => commit(w, index, *entries),
             Restore::Abort { .. } => {
-                end(w)?;
+                clear_staging(w)?;
                 Ok(Outcome::Restored { entries: 0 })
             }
         }
@@ -126,16 +128,16 @@ impl<'a> LogCommand<'a> for Restore<'a> {
 
 fn begin(w: &mut Writes<'_>, id: &[u8; 16]) -> Result<Outcome, StateError> {
     w.tables.at(STAGED).clear(&mut w.txn)?;
-    w.tables.at(SM).put(&mut w.txn, sm::RESTORE, id)?;
+    w.tables.at(SM).put(&mut w.txn, sm::ACTIVE_RESTORE_ID_KEY, id)?;
     Ok(Outcome::Restored { entries: 0 })
 }
 
-fn is_current(w: &Writes<'_>, id: &[u8; 16]) -> Result<bool, StateError> {
-    Ok(w.tables.at(SM).get(&w.txn, sm::RESTORE)?.is_some_and(|current| current == id))
+fn is_active_restore(w: &Writes<'_>, id: &[u8; 16]) -> Result<bool, StateError> {
+    Ok(w.tables.at(SM).get(&w.txn, sm::ACTIVE_RESTORE_ID_KEY)?.is_some_and(|current| current == id))
 }
 
 fn stage(w: &mut Writes<'_>, entries: &[StagedEntry<'_>]) -> Result<Outcome, StateError> {
-    if let Some(why) = entries.iter().find_map(|entry| kv::refusal(entry.key)) {
+    if let Some(why) = entries.iter().find_map(|entry| kv::invalid_key_reason(entry.key)) {
         return Ok(Outcome::Refused(why));
     }
     for entry in entries {
@@ -158,32 +160,32 @@ fn commit(w: &mut Writes<'_>, index: Index, entries: u64) -> Result<Outcome, Sta
     w.tables.at(KEYS_BY_SESSION).clear(&mut w.txn)?;
     tombstone::clear(w)?;
     copy_staged(w, index)?;
-    end(w)?;
+    clear_staging(w)?;
     w.indexes.set(KV, index.get());
-    w.changes.all = true;
+    w.changes.affects_everything = true;
     Ok(Outcome::Restored { entries })
 }
 
-fn end(w: &mut Writes<'_>) -> Result<(), StateError> {
+fn clear_staging(w: &mut Writes<'_>) -> Result<(), StateError> {
     w.tables.at(STAGED).clear(&mut w.txn)?;
-    w.tables.at(SM).delete(&mut w.txn, sm::RESTORE).map(|_was_there| ())
+    w.tables.at(SM).delete(&mut w.txn, sm::ACTIVE_RESTORE_ID_KEY).map(|_was_there| ())
 }
 
 /// Sets the lock index of each staged key to the highest of three values: that in the archive, that of the existing key, and that of a
 /// deleted key.
 fn raise_lock_indexes(w: &mut Writes<'_>) -> Result<(), StateError> {
-    raise_by(w, KV, |record| Ok(Head::decode(record)?.0.lock_index))?;
-    raise_by(w, LOCK_INDEXES, lock::decode)
+    raise_lock_indexes_from(w, KV, |record| Ok(EntryHead::decode(record)?.0.lock_index))?;
+    raise_lock_indexes_from(w, LOCK_INDEXES, lock::decode_lock_index)
 }
 
-fn raise_by(
+fn raise_lock_indexes_from(
     w: &mut Writes<'_>,
     table: TableId,
     lock_index_of: fn(&[u8]) -> Result<u64, DecodeError>,
 ) -> Result<(), StateError> {
     let mut after: Option<Vec<u8>> = None;
     loop {
-        let chunk = locked_chunk(w, table, lock_index_of, after.as_deref())?;
+        let chunk = next_lock_index_chunk(w, table, lock_index_of, after.as_deref())?;
         let Some((last, _)) = chunk.last() else { return Ok(()) };
         after = Some(last.clone());
         for (key, lock_index) in &chunk {
@@ -196,20 +198,20 @@ fn raise_by(
 }
 
 /// Returns the next keys after `after` that were ever locked, with their lock indexes. The number of keys per call is limited.
-fn locked_chunk(
+fn next_lock_index_chunk(
     w: &Writes<'_>,
     table: TableId,
     lock_index_of: fn(&[u8]) -> Result<u64, DecodeError>,
     after: Option<&[u8]>,
 ) -> Result<Vec<(Vec<u8>, u64)>, StateError> {
     let mut chunk = Vec::new();
-    for record in w.tables.at(table).under_after(&w.txn, &[], after)? {
+    for record in w.tables.at(table).scan_prefix_after(&w.txn, &[], after)? {
         let (key, record) = record?;
         let lock_index = lock_index_of(record).map_err(|e| table.damaged(e))?;
         if lock_index > 0 {
             chunk.push((key.to_vec(), lock_index));
         }
-        if chunk.len() == CHUNK_ENTRIES {
+        if chunk.len() == COPY_CHUNK_ENTRIES {
             break;
         }
     }
@@ -226,7 +228,7 @@ fn copy_staged(w: &mut Writes<'_>, index: Index) -> Result<(), StateError> {
         after = Some(last.clone());
         for (key, record) in &chunk {
             w.tables.at(KV).append(&mut w.txn, key, record)?;
-            let (head, _) = Head::decode(record).map_err(|e| KV.damaged(e))?;
+            let (head, _) = EntryHead::decode(record).map_err(|e| KV.damaged(e))?;
             if keeps_lock_indexes && head.lock_index > 0 {
                 lock::store_lock_index(w, key, head.lock_index)?;
             }
@@ -237,18 +239,18 @@ fn copy_staged(w: &mut Writes<'_>, index: Index) -> Result<(), StateError> {
 /// A key and its record.
 type KvPair = (Vec<u8>, Vec<u8>);
 
-/// Returns up to [`CHUNK_ENTRIES`] entries after a key, as records of the table `kv`.
+/// Returns up to [`COPY_CHUNK_ENTRIES`] entries after a key, as records of the table `kv`.
 fn staged_chunk(w: &Writes<'_>, after: Option<&[u8]>, index: Index) -> Result<Vec<KvPair>, StateError> {
-    let mut chunk = Vec::with_capacity(CHUNK_ENTRIES);
+    let mut chunk = Vec::with_capacity(COPY_CHUNK_ENTRIES);
     let mut bytes = 0;
     let stamp = kv::history::restored_stamp(w, index);
-    for record in w.tables.at(STAGED).under_after(&w.txn, &[], after)? {
+    for record in w.tables.at(STAGED).scan_prefix_after(&w.txn, &[], after)? {
         let (key, staged) = record?;
         let (head, value) = decode(staged).map_err(|e| STAGED.damaged(e))?;
-        let entry = [head.restored(index).encode(&stamp).bytes(), &stamp, value].concat();
+        let entry = [head.into_entry_head(index).encode(&stamp).bytes(), &stamp, value].concat();
         bytes += key.len() + entry.len();
         chunk.push((key.to_vec(), entry));
-        if chunk.len() == CHUNK_ENTRIES || bytes >= CHUNK_BYTES {
+        if chunk.len() == COPY_CHUNK_ENTRIES || bytes >= COPY_CHUNK_BYTES {
             break;
         }
     }
@@ -274,19 +276,19 @@ impl StagedHead {
     }
 
     /// Returns the head after the restore. An archive of another cluster may have create indexes that this log has not reached, or none.
-    fn restored(self, index: Index) -> Head {
+    fn into_entry_head(self, index: Index) -> EntryHead {
         let create_index = match self.create_index {
             0 => index.get(),
             known => known.min(index.get()),
         };
         let lock_index = if self.lock_index == 0 { 0 } else { self.lock_index.saturating_add(1) };
-        Head { create_index, lock_index, ..Head::new(index, self.flags) }
+        EntryHead { create_index, lock_index, ..EntryHead::new(index, self.flags) }
     }
 }
 
 fn decode(staged: &[u8]) -> Result<(StagedHead, &[u8]), DecodeError> {
     let mut from = Reader::new(staged);
-    from.version("staged record version", RECORD_VERSION)?;
+    from.expect_version("staged record version", RECORD_VERSION)?;
     let head = StagedHead {
         flags: u64::from_le_bytes(from.array("flags")?),
         create_index: u64::from_le_bytes(from.array("create index")?),

@@ -34,25 +34,25 @@ pub const ROW_BYTES_MAX: usize = 64 << 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PutEffect {
     /// The row already had this content and keeps its indexes.
-    Same,
+    Unchanged,
     Created,
     Changed,
 }
 
 pub(crate) fn decode<'a, T: Decode<'a>>(record: &'a [u8]) -> Result<Row<T>, DecodeError> {
     let mut from = Reader::new(record);
-    from.version("row version", RECORD_VERSION)?;
+    from.expect_version("row version", RECORD_VERSION)?;
     let create_index = Index::new(u64::from_le_bytes(from.array("create index")?));
     let modify_index = Index::new(u64::from_le_bytes(from.array("modify index")?));
     let value = T::get(&mut from, "row")?;
-    from.end("row")?;
+    from.expect_end("row")?;
     Ok(Row { value, create_index, modify_index })
 }
 
 /// Decodes the first fields of a row, which is faster than to decode all of them.
-pub(crate) fn decode_first<'a, T: Decode<'a>>(record: &'a [u8]) -> Result<T, DecodeError> {
+pub(crate) fn decode_leading_fields<'a, T: Decode<'a>>(record: &'a [u8]) -> Result<T, DecodeError> {
     let mut from = Reader::new(record);
-    from.version("row version", RECORD_VERSION)?;
+    from.expect_version("row version", RECORD_VERSION)?;
     from.raw(HEAD_BYTES - 1, "indexes")?;
     T::get(&mut from, "row")
 }
@@ -69,11 +69,11 @@ pub(crate) fn put(
     let now = index.get().to_le_bytes();
     let old = w.tables.at(table).get(&w.txn, key)?;
     let (create_index, put) = match old {
-        Some(record) if record.get(HEAD_BYTES..) == Some(fields.as_slice()) => return Ok(PutEffect::Same),
+        Some(record) if record.get(HEAD_BYTES..) == Some(fields.as_slice()) => return Ok(PutEffect::Unchanged),
         Some(record) => {
             let mut from = Reader::new(record);
             let mut created = || {
-                from.version("row version", RECORD_VERSION)?;
+                from.expect_version("row version", RECORD_VERSION)?;
                 from.array("create index")
             };
             (created().map_err(|e| table.damaged(e))?, PutEffect::Changed)
@@ -102,13 +102,13 @@ impl View {
 
     /// Returns the rows whose keys begin with `prefix`, ordered by key.
     pub(crate) fn rows<'v, T: Decode<'v>>(&'v self, table: TableId, prefix: &[u8]) -> Result<Vec<Row<T>>, StateError> {
-        let records = self.store.tables.at(table).under(&self.txn, prefix)?;
+        let records = self.store.tables.at(table).scan_prefix(&self.txn, prefix)?;
         records.map(|record| decode(record?.1).map_err(|e| table.damaged(e))).collect()
     }
 
     /// Returns the index of the newest change of a table, for the next blocking query of a client; at least 1.
     pub(crate) fn table_index(&self, table: TableId) -> Result<Index, StateError> {
-        Ok(Index::new(TableIndexes::load(&self.store.tables, &self.txn)?.of(table).max(1)))
+        Ok(Index::new(TableIndexes::load(&self.store.tables, &self.txn)?.get(table).max(1)))
     }
 }
 
@@ -136,7 +136,7 @@ pub(crate) fn prefix(names: &[&str]) -> Vec<u8> {
 pub const NAME_BYTES_MAX: usize = 255;
 
 /// Returns the reason why a name is invalid; `None`: it is valid. Callers that need a name must themselves refuse an empty one.
-pub(crate) fn name_refusal(what: &str, name: &str) -> Option<String> {
+pub(crate) fn invalid_name_reason(what: &str, name: &str) -> Option<String> {
     if name.len() > NAME_BYTES_MAX {
         return Some(format!("{what} is {} bytes long; the longest has {NAME_BYTES_MAX}", name.len()));
     }
@@ -144,19 +144,19 @@ pub(crate) fn name_refusal(what: &str, name: &str) -> Option<String> {
     is_odd.then(|| format!("{what} {name:?} has a control character; choose another one"))
 }
 
-/// Like [`name_refusal`], for names that are keys of a table. LMDB refuses empty keys.
-pub(crate) fn key_refusal(what: &str, name: &str) -> Option<String> {
-    if name.is_empty() { Some(format!("{what} is missing")) } else { name_refusal(what, name) }
+/// Like [`invalid_name_reason`], for names that are keys of a table. LMDB refuses empty keys.
+pub(crate) fn invalid_key_name_reason(what: &str, name: &str) -> Option<String> {
+    if name.is_empty() { Some(format!("{what} is missing")) } else { invalid_name_reason(what, name) }
 }
 
 /// Returns the reason why a row cannot be stored; `None`: it can.
-pub(crate) fn size_refusal(what: &str, value: &impl Encode) -> Option<String> {
+pub(crate) fn too_large_reason(what: &str, value: &impl Encode) -> Option<String> {
     let bytes = encoded(value).len();
     (bytes > ROW_BYTES_MAX).then(|| format!("{what} has {bytes} bytes; at most {ROW_BYTES_MAX} are accepted"))
 }
 
 /// Names with their values.
-pub type Pairs<'a> = Vec<(&'a str, &'a str)>;
+pub type StringPairs<'a> = Vec<(&'a str, &'a str)>;
 
 #[cfg(test)]
 mod tests {
@@ -171,8 +171,8 @@ mod tests {
 
     #[test]
     fn a_name_is_short_and_can_be_printed() {
-        assert_eq!(name_refusal("service name", "web é"), None);
-        assert!(name_refusal("service name", "a\0b").is_some());
-        assert!(name_refusal("service name", &"x".repeat(NAME_BYTES_MAX + 1)).is_some());
+        assert_eq!(invalid_name_reason("service name", "web é"), None);
+        assert!(invalid_name_reason("service name", "a\0b").is_some());
+        assert!(invalid_name_reason("service name", &"x".repeat(NAME_BYTES_MAX + 1)).is_some());
     }
 }

@@ -3,7 +3,7 @@
 use crate::checksum::Checksum;
 use crate::schema::TABLES;
 use crate::store::Store;
-use crate::table::{Pair, Table};
+use crate::table::{KeyAndValue, Table};
 use crate::{StateError, View};
 
 /// The smallest page of LMDB.
@@ -25,11 +25,11 @@ impl View {
     /// caller must discard its result after an error. [`Store::damage`] reports the damage from then on.
     pub fn records<E: From<StateError>>(&self, each: impl FnMut(Record<'_>) -> Result<(), E>) -> Result<(), E> {
         let found = self.scan(each)?;
-        let stored = Checksum::stored(self.store.root, &self.txn).map_err(|error| self.store.damaged(error))?;
+        let stored = Checksum::load(self.store.root_db, &self.txn).map_err(|error| self.store.record_damage(error))?;
         if found != stored {
             return Err(self
                 .store
-                .damaged(StateError::Damaged { what: "its records do not match their checksum" })
+                .record_damage(StateError::Damaged { what: "its records do not match their checksum" })
                 .into());
         }
         Ok(())
@@ -42,30 +42,30 @@ impl View {
 
     /// Calls `each` for every record, and returns the checksum of them all.
     fn scan<E: From<StateError>>(&self, mut each: impl FnMut(Record<'_>) -> Result<(), E>) -> Result<Checksum, E> {
-        let damaged = |error| self.store.damaged(error);
+        let damaged = |error| self.store.record_damage(error);
         let mut checksum = Checksum::default();
         for id in TABLES {
             let table = self.store.tables.at(id);
             let mut before = None;
-            for record in table.under(&self.txn, &[]).map_err(damaged)? {
+            for record in table.scan_prefix(&self.txn, &[]).map_err(damaged)? {
                 let (key, value) = record.map_err(damaged)?;
-                self.check_neighbours(table, before, Some((key, value))).map_err(damaged)?;
+                self.check_btree_between(table, before, Some((key, value))).map_err(damaged)?;
                 checksum.add(id.number, key, &[value]);
                 each(Record { table: id.number, key, value })?;
                 before = Some((key, value));
             }
-            self.check_neighbours(table, before, None).map_err(damaged)?;
+            self.check_btree_between(table, before, None).map_err(damaged)?;
         }
         Ok(checksum)
     }
 
     /// Checks the tree between two records that follow each other; `None` is an end of the table. A scan does not read the keys in branch
     /// pages, but lookups depend on them. If a lookup finds the first and the last key of each leaf page, it finds all.
-    fn check_neighbours(
+    fn check_btree_between(
         &self,
         table: Table,
-        before: Option<Pair<'_>>,
-        after: Option<Pair<'_>>,
+        before: Option<KeyAndValue<'_>>,
+        after: Option<KeyAndValue<'_>>,
     ) -> Result<(), StateError> {
         if let (Some((before, _)), Some((after, _))) = (before, after) {
             if before >= after {

@@ -107,21 +107,21 @@ tables! {
 
 /// Keys of the table [`SM`].
 pub(crate) mod sm {
-    pub(crate) const ACL_ADMINISTRATION: &[u8] = b"acl_administration";
-    pub(crate) const ACL_BOOTSTRAPPED: &[u8] = b"acl_bootstrapped";
-    pub(crate) const ACL_KEY_LIST: &[u8] = b"acl_key_list";
-    pub(crate) const ACL_MODE: &[u8] = b"acl_mode";
-    pub(crate) const APPLIED: &[u8] = b"applied";
-    pub(crate) const CLUSTER_ID: &[u8] = b"cluster_id";
-    pub(crate) const CLUSTER_VERSION: &[u8] = b"cluster_version";
+    pub(crate) const LOCAL_ADMIN_ONLY_KEY: &[u8] = b"acl_administration";
+    pub(crate) const ACL_BOOTSTRAP_INDEX_KEY: &[u8] = b"acl_bootstrapped";
+    pub(crate) const ACL_NEEDS_LIST_LEVEL_KEY: &[u8] = b"acl_key_list";
+    pub(crate) const ACL_MODE_KEY: &[u8] = b"acl_mode";
+    pub(crate) const APPLIED_INDEX_KEY: &[u8] = b"applied";
+    pub(crate) const CLUSTER_ID_KEY: &[u8] = b"cluster_id";
+    pub(crate) const CLUSTER_VERSION_KEY: &[u8] = b"cluster_version";
     pub(crate) const FORMAT: &[u8] = b"format";
-    pub(crate) const HISTORY: &[u8] = b"history";
-    pub(crate) const INDEXES: &[u8] = b"heads";
-    pub(crate) const LOCKS: &[u8] = b"locks";
-    pub(crate) const LOG_ID: &[u8] = b"log_id";
-    pub(crate) const MEMBERSHIP: &[u8] = b"membership";
-    pub(crate) const RESTORE: &[u8] = b"restore";
-    pub(crate) const TIMES: &[u8] = b"times";
+    pub(crate) const HISTORY_BUDGET_KEY: &[u8] = b"history";
+    pub(crate) const TABLE_INDEXES_KEY: &[u8] = b"heads";
+    pub(crate) const LOCK_INDEX_FLOOR_KEY: &[u8] = b"locks";
+    pub(crate) const LOG_ID_KEY: &[u8] = b"log_id";
+    pub(crate) const MEMBERSHIP_KEY: &[u8] = b"membership";
+    pub(crate) const ACTIVE_RESTORE_ID_KEY: &[u8] = b"restore";
+    pub(crate) const COMMAND_TIMES_KEY: &[u8] = b"times";
 }
 
 /// Returns the table with this number.
@@ -130,7 +130,7 @@ pub(crate) fn table_of_number(number: u8) -> Result<TableId, StateError> {
 }
 
 /// Returns the position of a table in [`TABLES`]. The numbers begin at 1 and have no gaps.
-pub(crate) const fn position(table: TableId) -> usize {
+pub(crate) const fn table_position(table: TableId) -> usize {
     table.number as usize - 1
 }
 
@@ -140,14 +140,18 @@ pub(crate) struct Tables(pub(crate) [Database<'static, Bytes, Bytes>; TABLES.len
 
 impl Tables {
     pub(crate) fn at(&self, id: TableId) -> Table {
-        Table { id, db: self.0[position(id)] }
+        Table { id, db: self.0[table_position(id)] }
     }
 }
 
 /// Checks that this version of the binary can read a store with this format record.
 pub(crate) fn check_format(record: &[u8]) -> Result<(), StateError> {
     let found = Reader::new(record).u64("format").map_err(|e| SM.damaged(e))?;
-    if found == u64::from(FORMAT) { Ok(()) } else { Err(StateError::Format { found, known: u64::from(FORMAT) }) }
+    if found == u64::from(FORMAT) {
+        Ok(())
+    } else {
+        Err(StateError::UnsupportedFormat { found, supported: u64::from(FORMAT) })
+    }
 }
 
 #[cfg(test)]
@@ -156,7 +160,7 @@ mod tests {
 
     #[test]
     fn tables_are_numbered_from_1_without_gaps() {
-        let positions: Vec<usize> = TABLES.into_iter().map(position).collect();
+        let positions: Vec<usize> = TABLES.into_iter().map(table_position).collect();
         assert_eq!(positions, (0..TABLES.len()).collect::<Vec<_>>());
     }
 }

@@ -4,13 +4,13 @@
 //! would look like one, and a client could replace a value that it never saw.
 
 use crate::Command;
-use crate::proposal::{ChangedRows, Extent, GROUP};
+use crate::proposal::{ChangeScope, ChangedRows, TAG_GROUP};
 use crate::table::TableId;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// Rows by table and key. Each one has the number of entries up to the last one that changes it.
-type ChangedRowMap<'a> = BTreeMap<(TableId, Cow<'a, [u8]>), usize>;
+type LastEntryByRow<'a> = BTreeMap<(TableId, Cow<'a, [u8]>), usize>;
 
 /// The commands of a group that share one log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,12 +18,12 @@ pub struct GroupPart {
     /// The encoded log entry: a single command, or a smaller group.
     pub command: Vec<u8>,
     /// The positions of these commands in the original group.
-    pub positions: Vec<usize>,
+    pub original_positions: Vec<usize>,
 }
 
 /// Returns the commands of a group, or a single command as a group of one; `None`: the command must not share a log entry with others, or
 /// may return much data.
-pub fn shared_commands(command: &[u8]) -> Option<Vec<&[u8]>> {
+pub fn groupable_commands(command: &[u8]) -> Option<Vec<&[u8]>> {
     let may_share = |command: &Command<'_>| command.changed_rows().is_some();
     match Command::decode(command).ok()? {
         Command::Group(members) => {
@@ -37,12 +37,12 @@ pub fn shared_commands(command: &[u8]) -> Option<Vec<&[u8]>> {
 /// Returns the log entries for an encoded command; `None`: the command needs only one entry. A group with commands that clients do not
 /// send is a single change, such as the mode of access control with the first token, and is not divided.
 pub fn divide_group(command: &[u8]) -> Option<Vec<GroupPart>> {
-    if command.get(1) != Some(&GROUP) {
+    if command.get(1) != Some(&TAG_GROUP) {
         return None;
     }
     let Ok(Command::Group(members)) = Command::decode(command) else { return None };
-    let mut used: BTreeMap<Extent, ChangedRowMap<'_>> = BTreeMap::new();
-    let mut entries: BTreeMap<(Option<Extent>, usize), Vec<usize>> = BTreeMap::new();
+    let mut used: BTreeMap<ChangeScope, LastEntryByRow<'_>> = BTreeMap::new();
+    let mut entries: BTreeMap<(Option<ChangeScope>, usize), Vec<usize>> = BTreeMap::new();
     for (position, member) in members.iter().enumerate() {
         let entry = match Command::decode(member).ok()?.changed_rows()? {
             ChangedRows::Unknown => (None, position),
@@ -58,8 +58,8 @@ pub fn divide_group(command: &[u8]) -> Option<Vec<GroupPart>> {
     if entries.len() < 2 {
         return None;
     }
-    let part = |positions: Vec<usize>| {
-        let commands: Vec<&[u8]> = positions.iter().map(|position| members[*position]).collect();
+    let part = |original_positions: Vec<usize>| {
+        let commands: Vec<&[u8]> = original_positions.iter().map(|position| members[*position]).collect();
         let command = match commands.as_slice() {
             [only] => only.to_vec(),
             _ => {
@@ -68,7 +68,7 @@ pub fn divide_group(command: &[u8]) -> Option<Vec<GroupPart>> {
                 command
             }
         };
-        GroupPart { command, positions }
+        GroupPart { command, original_positions }
     };
     Some(entries.into_values().map(part).collect())
 }
@@ -82,7 +82,7 @@ mod tests {
     };
 
     /// Returns the positions of the commands in each entry.
-    fn partition(commands: &[Command<'_>]) -> Vec<Vec<usize>> {
+    fn partition_into_entries(commands: &[Command<'_>]) -> Vec<Vec<usize>> {
         let encoded = commands.iter().map(|command| {
             let (mut plain, mut judged) = (Vec::new(), Vec::new());
             command.encode(&mut plain);
@@ -96,14 +96,17 @@ mod tests {
         Command::Group(members.collect()).encode(&mut group);
         let Some(parts) = divide_group(&group) else { return vec![(0..commands.len()).collect()] };
         for part in &parts {
-            let expected =
-                part.positions.iter().map(|position| encoded[*position][position % 2].as_slice()).collect::<Vec<_>>();
+            let expected = part
+                .original_positions
+                .iter()
+                .map(|position| encoded[*position][position % 2].as_slice())
+                .collect::<Vec<_>>();
             match (Command::decode(&part.command).unwrap(), expected.as_slice()) {
                 (Command::Group(members), _) => assert_eq!(members, expected),
                 (_, only) => assert_eq!([part.command.as_slice()], only),
             }
         }
-        parts.into_iter().map(|part| part.positions).collect()
+        parts.into_iter().map(|part| part.original_positions).collect()
     }
 
     #[test]
@@ -125,7 +128,7 @@ mod tests {
             |node| Command::Catalog(CatalogWrite::Deregister(Deregistration { node, service_id: "", check_id: "" }));
         let report = |node, check_id| {
             let status = CheckStatus::Critical;
-            Command::Catalog(CatalogWrite::Report(CheckReport { node, check_id, status, output: "" }))
+            Command::Catalog(CatalogWrite::ReportCheck(CheckReport { node, check_id, status, output: "" }))
         };
         let tree = Command::Kv(KvWrite::DeleteTree { prefix: b"" });
         let mode = Command::Acl(AclWrite::Mode(AclMode::On));
@@ -144,7 +147,7 @@ mod tests {
             (vec![mode.clone(), mode], &[&[0, 1]]),
         ];
         for (commands, expected) in table {
-            assert_eq!(partition(&commands), expected, "{commands:?}");
+            assert_eq!(partition_into_entries(&commands), expected, "{commands:?}");
         }
     }
 
@@ -171,7 +174,8 @@ mod tests {
             (b"unreadable".to_vec(), None),
         ];
         for (command, expected) in table {
-            let shared = shared_commands(&command).map(|all| all.into_iter().map(<[u8]>::to_vec).collect::<Vec<_>>());
+            let shared =
+                groupable_commands(&command).map(|all| all.into_iter().map(<[u8]>::to_vec).collect::<Vec<_>>());
             assert_eq!(shared, expected, "{command:?}");
         }
     }

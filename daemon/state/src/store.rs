@@ -1,7 +1,7 @@
 //! The tables of one LMDB environment.
 
 use crate::StateError;
-use crate::checksum::{Root, WriteTxn};
+use crate::checksum::{RootDatabase, WriteTxn};
 use crate::schema::Tables;
 use heed::{Env, WithoutTls};
 use std::error::Error as _;
@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 pub struct Store {
     pub(crate) env: Env<WithoutTls>,
     pub(crate) tables: Tables,
-    pub(crate) root: Root,
+    pub(crate) root_db: RootDatabase,
     pub(crate) damage: Arc<OnceLock<String>>,
 }
 
@@ -28,7 +28,7 @@ impl Store {
     }
 
     /// Records the error of a scan as damage, and returns it.
-    pub(crate) fn damaged(&self, error: StateError) -> StateError {
+    pub(crate) fn record_damage(&self, error: StateError) -> StateError {
         self.damage.get_or_init(|| match error.source() {
             Some(source) => format!("{error}: {source}"),
             None => error.to_string(),
@@ -37,7 +37,7 @@ impl Store {
     }
 
     pub(crate) fn write_txn(&self) -> Result<WriteTxn<'_>, StateError> {
-        let begun = self.env.write_txn().map_err(|source| StateError::Begin { kind: "write", source })?;
-        WriteTxn::new(begun, self.root)
+        let begun = self.env.write_txn().map_err(|source| StateError::BeginTxn { kind: "write", source })?;
+        WriteTxn::new(begun, self.root_db)
     }
 }

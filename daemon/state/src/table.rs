@@ -20,7 +20,7 @@ pub(crate) struct TableId {
 impl TableId {
     /// Returns an error about a damaged record of this table.
     pub(crate) fn damaged(self, source: DecodeError) -> StateError {
-        StateError::Record { table: self.name, source }
+        StateError::DamagedRecord { table: self.name, source }
     }
 }
 
@@ -32,11 +32,11 @@ pub(crate) struct Table {
 }
 
 /// A stored key and its value.
-pub(crate) type Pair<'t> = (&'t [u8], &'t [u8]);
+pub(crate) type KeyAndValue<'t> = (&'t [u8], &'t [u8]);
 
 impl Table {
-    fn failed(self, op: &'static str) -> impl FnOnce(heed::Error) -> StateError {
-        move |source| StateError::Table { op, table: self.id.name, source }
+    fn map_lmdb_error(self, op: &'static str) -> impl FnOnce(heed::Error) -> StateError {
+        move |source| StateError::TableOperation { op, table: self.id.name, source }
     }
 
     /// Returns the value of a key. LMDB does not allow an empty key even in a lookup, and no table contains one.
@@ -44,15 +44,15 @@ impl Table {
         if key.is_empty() {
             return Ok(None);
         }
-        self.db.get(txn, key).map_err(self.failed("get"))
+        self.db.get(txn, key).map_err(self.map_lmdb_error("get"))
     }
 
     /// Returns the stored key and its value. Unlike the key of the caller, the stored key lives as long as the transaction.
-    pub(crate) fn get_pair<'t>(self, txn: &'t RoTxn<'_>, key: &[u8]) -> Result<Option<Pair<'t>>, StateError> {
+    pub(crate) fn get_pair<'t>(self, txn: &'t RoTxn<'_>, key: &[u8]) -> Result<Option<KeyAndValue<'t>>, StateError> {
         if key.is_empty() {
             return Ok(None);
         }
-        let found = self.db.get_greater_than_or_equal_to(txn, key).map_err(self.failed("get"))?;
+        let found = self.db.get_greater_than_or_equal_to(txn, key).map_err(self.map_lmdb_error("get"))?;
         Ok(found.filter(|(found, _)| *found == key))
     }
 
@@ -62,11 +62,13 @@ impl Table {
 
     /// Writes `parts` one after the other directly into the page, without a buffer.
     pub(crate) fn put_parts(self, txn: &mut WriteTxn<'_>, key: &[u8], parts: &[&[u8]]) -> Result<(), StateError> {
-        let (size, fill) = reserve(parts);
+        let (size, fill) = value_size_and_writer(parts);
         // A new key takes one search of the tree, and an existing one takes two.
-        if let Some(old) = self.db.get_or_put_reserved(&mut txn.raw, key, size, fill).map_err(self.failed("put"))? {
+        if let Some(old) =
+            self.db.get_or_put_reserved(&mut txn.raw, key, size, fill).map_err(self.map_lmdb_error("put"))?
+        {
             txn.checksum.subtract(self.id.number, key, old);
-            self.db.put_reserved(&mut txn.raw, key, size, fill).map_err(self.failed("put"))?;
+            self.db.put_reserved(&mut txn.raw, key, size, fill).map_err(self.map_lmdb_error("put"))?;
         }
         txn.checksum.add(self.id.number, key, parts);
         Ok(())
@@ -81,8 +83,8 @@ impl Table {
         old: Checksum,
         parts: &[&[u8]],
     ) -> Result<(), StateError> {
-        let (size, fill) = reserve(parts);
-        self.db.put_reserved(&mut txn.raw, key, size, fill).map_err(self.failed("put"))?;
+        let (size, fill) = value_size_and_writer(parts);
+        self.db.put_reserved(&mut txn.raw, key, size, fill).map_err(self.map_lmdb_error("put"))?;
         txn.checksum.subtract_all(old);
         txn.checksum.add(self.id.number, key, parts);
         Ok(())
@@ -91,38 +93,38 @@ impl Table {
     /// Appends a record after the last key. A key that is not greater is an error.
     pub(crate) fn append(self, txn: &mut WriteTxn<'_>, key: &[u8], value: &[u8]) -> Result<(), StateError> {
         txn.checksum.add(self.id.number, key, &[value]);
-        self.db.put_with_flags(&mut txn.raw, PutFlags::APPEND, key, value).map_err(self.failed("append"))
+        self.db.put_with_flags(&mut txn.raw, PutFlags::APPEND, key, value).map_err(self.map_lmdb_error("append"))
     }
 
     /// Returns whether there was a record. LMDB refuses an empty key, and a committed command must never fail.
     pub(crate) fn delete(self, txn: &mut WriteTxn<'_>, key: &[u8]) -> Result<bool, StateError> {
         let Some(old) = self.get(&txn.raw, key)? else { return Ok(false) };
         txn.checksum.subtract(self.id.number, key, old);
-        self.db.delete(&mut txn.raw, key).map_err(self.failed("delete"))
+        self.db.delete(&mut txn.raw, key).map_err(self.map_lmdb_error("delete"))
     }
 
     pub(crate) fn clear(self, txn: &mut WriteTxn<'_>) -> Result<(), StateError> {
-        self.delete_under(txn, &[])
+        self.delete_prefix(txn, &[])
     }
 
     /// Returns the number of records. LMDB stores this number, so the table is not scanned.
     pub(crate) fn len(self, txn: &RoTxn<'_>) -> Result<u64, StateError> {
-        self.db.len(txn).map_err(self.failed("count"))
+        self.db.len(txn).map_err(self.map_lmdb_error("count"))
     }
 
     /// Returns the number of pages that the table uses. LMDB stores this number, so the table is not scanned.
-    pub(crate) fn pages(self, txn: &RoTxn<'_>) -> Result<u64, StateError> {
-        let stat = self.db.stat(txn).map_err(self.failed("measure"))?;
+    pub(crate) fn page_count(self, txn: &RoTxn<'_>) -> Result<u64, StateError> {
+        let stat = self.db.stat(txn).map_err(self.map_lmdb_error("measure"))?;
         let pages = stat.branch_pages + stat.leaf_pages + stat.overflow_pages;
         Ok(u64::try_from(pages).expect("a count fits 64 bits"))
     }
 
-    pub(crate) fn first<'t>(self, txn: &'t RoTxn<'_>) -> Result<Option<Pair<'t>>, StateError> {
-        self.db.first(txn).map_err(self.failed("read first"))
+    pub(crate) fn first<'t>(self, txn: &'t RoTxn<'_>) -> Result<Option<KeyAndValue<'t>>, StateError> {
+        self.db.first(txn).map_err(self.map_lmdb_error("read first"))
     }
 
-    pub(crate) fn last<'t>(self, txn: &'t RoTxn<'_>) -> Result<Option<Pair<'t>>, StateError> {
-        self.db.last(txn).map_err(self.failed("read last"))
+    pub(crate) fn last<'t>(self, txn: &'t RoTxn<'_>) -> Result<Option<KeyAndValue<'t>>, StateError> {
+        self.db.last(txn).map_err(self.map_lmdb_error("read last"))
     }
 
     /// Returns the records up to `to` in reverse key order.
@@ -130,65 +132,65 @@ impl Table {
         self,
         txn: &'t RoTxn<'_>,
         to: Bound<&[u8]>,
-    ) -> Result<impl Iterator<Item = Result<Pair<'t>, StateError>> + use<'t>, StateError> {
+    ) -> Result<impl Iterator<Item = Result<KeyAndValue<'t>, StateError>> + use<'t>, StateError> {
         let range: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, to);
-        let iter = self.db.rev_range(txn, &range).map_err(self.failed("scan"))?;
-        Ok(iter.map(move |record| record.map_err(self.failed("scan"))))
+        let iter = self.db.rev_range(txn, &range).map_err(self.map_lmdb_error("scan"))?;
+        Ok(iter.map(move |record| record.map_err(self.map_lmdb_error("scan"))))
     }
 
     /// Returns the records whose key starts with `prefix`, in key order.
-    pub(crate) fn under<'t, 'p>(
+    pub(crate) fn scan_prefix<'t, 'p>(
         self,
         txn: &'t RoTxn<'_>,
         prefix: &'p [u8],
-    ) -> Result<impl Iterator<Item = Result<Pair<'t>, StateError>> + use<'t, 'p>, StateError> {
-        self.under_after(txn, prefix, None)
+    ) -> Result<impl Iterator<Item = Result<KeyAndValue<'t>, StateError>> + use<'t, 'p>, StateError> {
+        self.scan_prefix_after(txn, prefix, None)
     }
 
     /// Returns the same records after the key `after`; `None`: from the first one.
-    pub(crate) fn under_after<'t, 'p>(
+    pub(crate) fn scan_prefix_after<'t, 'p>(
         self,
         txn: &'t RoTxn<'_>,
         prefix: &'p [u8],
         after: Option<&[u8]>,
-    ) -> Result<impl Iterator<Item = Result<Pair<'t>, StateError>> + use<'t, 'p>, StateError> {
+    ) -> Result<impl Iterator<Item = Result<KeyAndValue<'t>, StateError>> + use<'t, 'p>, StateError> {
         // LMDB cannot seek to an empty key.
         let start = if prefix.is_empty() { Bound::Unbounded } else { Bound::Included(prefix) };
-        self.under_from(txn, prefix, after.map_or(start, Bound::Excluded))
+        self.scan_prefix_from(txn, prefix, after.map_or(start, Bound::Excluded))
     }
 
     /// Returns the records from `from` on whose key starts with `prefix`, in key order. `from` must not be less than the prefix.
-    pub(crate) fn under_from<'t, 'p>(
+    pub(crate) fn scan_prefix_from<'t, 'p>(
         self,
         txn: &'t RoTxn<'_>,
         prefix: &'p [u8],
         from: Bound<&[u8]>,
-    ) -> Result<impl Iterator<Item = Result<Pair<'t>, StateError>> + use<'t, 'p>, StateError> {
+    ) -> Result<impl Iterator<Item = Result<KeyAndValue<'t>, StateError>> + use<'t, 'p>, StateError> {
         let range: (Bound<&[u8]>, Bound<&[u8]>) = (from, Bound::Unbounded);
-        let iter = self.db.range(txn, &range).map_err(self.failed("scan"))?;
+        let iter = self.db.range(txn, &range).map_err(self.map_lmdb_error("scan"))?;
         let inside =
-            move |r: &Result<Pair<'t>, StateError>| r.as_ref().map_or(true, |(key, _)| key.starts_with(prefix));
-        Ok(iter.map(move |record| record.map_err(self.failed("scan"))).take_while(inside))
+            move |r: &Result<KeyAndValue<'t>, StateError>| r.as_ref().map_or(true, |(key, _)| key.starts_with(prefix));
+        Ok(iter.map(move |record| record.map_err(self.map_lmdb_error("scan"))).take_while(inside))
     }
 
     /// Deletes every record whose key starts with `prefix`, without a lookup for each.
-    pub(crate) fn delete_under(self, txn: &mut WriteTxn<'_>, prefix: &[u8]) -> Result<(), StateError> {
-        for record in self.under(&txn.raw, prefix)? {
+    pub(crate) fn delete_prefix(self, txn: &mut WriteTxn<'_>, prefix: &[u8]) -> Result<(), StateError> {
+        for record in self.scan_prefix(&txn.raw, prefix)? {
             let (key, value) = record?;
             txn.checksum.subtract(self.id.number, key, value);
         }
         if prefix.is_empty() {
-            return self.db.clear(&mut txn.raw).map_err(self.failed("clear"));
+            return self.db.clear(&mut txn.raw).map_err(self.map_lmdb_error("clear"));
         }
-        let end = after_prefix(prefix);
+        let end = prefix_upper_bound(prefix);
         let to = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let range: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Included(prefix), to);
-        self.db.delete_range(&mut txn.raw, &range).map_err(self.failed("delete range")).map(|_count| ())
+        self.db.delete_range(&mut txn.raw, &range).map_err(self.map_lmdb_error("delete range")).map(|_count| ())
     }
 }
 
 /// Returns the first possible key after all keys that start with `prefix`; `None`: there is no such key.
-pub(crate) fn after_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn prefix_upper_bound(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|b| *b != u8::MAX)?;
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;
@@ -196,20 +198,20 @@ pub(crate) fn after_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns the size of a value that consists of `parts`, and the function that writes it into its page.
-fn reserve(parts: &[&[u8]]) -> (usize, impl Fn(&mut heed::ReservedSpace<'_>) -> io::Result<()> + Copy) {
+fn value_size_and_writer(parts: &[&[u8]]) -> (usize, impl Fn(&mut heed::ReservedSpace<'_>) -> io::Result<()> + Copy) {
     let fill = move |space: &mut heed::ReservedSpace<'_>| parts.iter().try_for_each(|part| space.write_all(part));
     (parts.iter().map(|part| part.len()).sum(), fill)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::after_prefix;
+    use super::prefix_upper_bound;
 
     #[test]
     fn the_end_of_a_prefix_is_the_next_key_that_does_not_start_with_it() {
-        assert_eq!(after_prefix(b"a/"), Some(b"a0".to_vec()));
-        assert_eq!(after_prefix(b"a\xff\xff"), Some(b"b".to_vec()));
-        assert_eq!(after_prefix(b"\xff\xff"), None);
-        assert_eq!(after_prefix(b""), None);
+        assert_eq!(prefix_upper_bound(b"a/"), Some(b"a0".to_vec()));
+        assert_eq!(prefix_upper_bound(b"a\xff\xff"), Some(b"b".to_vec()));
+        assert_eq!(prefix_upper_bound(b"\xff\xff"), None);
+        assert_eq!(prefix_upper_bound(b""), None);
     }
 }

@@ -5,7 +5,7 @@
 //! overwritten records are restored from here.
 
 use crate::checksum::WriteTxn;
-use crate::history_state::Usage;
+use crate::history_state::HistoryBudget;
 use crate::indexes::TableIndexes;
 use crate::schema::Tables;
 use crate::table::TableId;
@@ -16,21 +16,34 @@ pub(crate) const UNDO_BYTES_MAX: usize = 64 << 20;
 
 /// The records that a transaction overwrote, newest last.
 #[derive(Debug)]
-pub(crate) struct Undo {
-    records: Vec<(TableId, Vec<u8>, Option<Vec<u8>>)>,
+pub(crate) struct UndoLog {
+    overwritten_records: Vec<(TableId, Vec<u8>, Option<Vec<u8>>)>,
     bytes: usize,
     pub(crate) indexes: TableIndexes,
     pub(crate) tombstone_count: u64,
-    pub(crate) history: Usage,
+    pub(crate) history_budget: HistoryBudget,
     /// The number of changed keys, trees, rows and sessions before the transaction.
-    changed: [usize; 4],
+    change_counts_before: [usize; 4],
 }
 
-impl Undo {
+impl UndoLog {
     /// Begins to record. Nothing has been overwritten yet.
-    pub(crate) fn begin(indexes: TableIndexes, tombstone_count: u64, history: Usage, changes: &Changes) -> Undo {
-        let changed = [changes.keys.len(), changes.trees.len(), changes.rows.len(), changes.sessions.len()];
-        Undo { records: Vec::new(), bytes: 0, indexes, tombstone_count, history, changed }
+    pub(crate) fn begin(
+        indexes: TableIndexes,
+        tombstone_count: u64,
+        history_budget: HistoryBudget,
+        changes: &Changes,
+    ) -> UndoLog {
+        let change_counts_before =
+            [changes.keys.len(), changes.deleted_prefixes.len(), changes.rows.len(), changes.sessions.len()];
+        UndoLog {
+            overwritten_records: Vec::new(),
+            bytes: 0,
+            indexes,
+            tombstone_count,
+            history_budget,
+            change_counts_before,
+        }
     }
 
     /// Keeps a record that is about to be overwritten. A single step can write a large amount, because the session that it ends may hold
@@ -40,7 +53,7 @@ impl Undo {
         if self.bytes > UNDO_BYTES_MAX {
             return Err(StateError::TooMuchToUndo);
         }
-        self.records.push((table, key.to_vec(), old.map(<[u8]>::to_vec)));
+        self.overwritten_records.push((table, key.to_vec(), old.map(<[u8]>::to_vec)));
         Ok(())
     }
 
@@ -51,7 +64,7 @@ impl Undo {
         txn: &mut WriteTxn<'_>,
         changes: &mut Changes,
     ) -> Result<(), StateError> {
-        for (table, key, old) in self.records.into_iter().rev() {
+        for (table, key, old) in self.overwritten_records.into_iter().rev() {
             match old {
                 Some(old) => tables.at(table).put(txn, &key, &old)?,
                 None => {
@@ -59,9 +72,9 @@ impl Undo {
                 }
             }
         }
-        let [keys, trees, rows, sessions] = self.changed;
+        let [keys, trees, rows, sessions] = self.change_counts_before;
         changes.keys.truncate(keys);
-        changes.trees.truncate(trees);
+        changes.deleted_prefixes.truncate(trees);
         changes.rows.truncate(rows);
         changes.sessions.truncate(sessions);
         Ok(())

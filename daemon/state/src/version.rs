@@ -16,7 +16,7 @@
 
 use crate::codec::{DecodeError, Reader};
 use crate::fields::{encoded, fields};
-use crate::proposal::{LogCommand, proposal, written};
+use crate::proposal::{LogCommand, expect_written, proposal};
 use crate::schema::{SM, sm};
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError, View};
@@ -30,7 +30,7 @@ pub const VERSION_MAX: u32 = 4;
 pub const VERSION_OF_CHECK_POINTS: u32 = 2;
 
 /// The first cluster version in which a leader may report in its append requests that it has lost contact to a majority.
-pub const VERSION_OF_CUT_OFF: u32 = 2;
+pub const VERSION_OF_QUORUM_LOSS_FLAG: u32 = 2;
 
 /// The first cluster version in which nodes store their log in segment files.
 pub const VERSION_OF_SEGMENTS: u32 = 3;
@@ -63,57 +63,57 @@ pub fn version_features(version: u32) -> Option<&'static str> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UpgradeCluster {
     /// The new version.
-    pub to: u32,
+    pub target_version: u32,
 }
 
-fields!(UpgradeCluster { to });
+fields!(UpgradeCluster { target_version });
 
 // The outcome is whether the version was lower before.
-proposal!(UpgradeCluster: 18, "upgrade", since VERSION_MIN, written -> bool);
+proposal!(UpgradeCluster: 18, "upgrade", since VERSION_MIN, expect_written -> bool);
 
 impl LogCommand<'_> for UpgradeCluster {
     fn apply(&self, w: &mut Writes<'_>, _: Index) -> Result<Outcome, StateError> {
-        raise(w, self.to)
+        raise(w, self.target_version)
     }
 }
 
 /// Raises the version if it is lower. The outcome is whether it was lower.
 pub(crate) fn raise(w: &mut Writes<'_>, to: u32) -> Result<Outcome, StateError> {
-    check(to)?;
-    if read(w.tables.at(SM).get(&w.txn, sm::CLUSTER_VERSION)?)? >= to {
+    check_supported(to)?;
+    if decode_record(w.tables.at(SM).get(&w.txn, sm::CLUSTER_VERSION_KEY)?)? >= to {
         return Ok(Outcome::Written(false));
     }
-    w.tables.at(SM).put(&mut w.txn, sm::CLUSTER_VERSION, &encoded(&to))?;
+    w.tables.at(SM).put(&mut w.txn, sm::CLUSTER_VERSION_KEY, &encoded(&to))?;
     w.history.is_on = to >= VERSION_OF_AGENTS;
-    w.changes.cluster = true;
+    w.changes.affects_cluster_metadata = true;
     Ok(Outcome::Written(true))
 }
 
 /// Returns the cluster version during a batch.
 pub(crate) fn current(w: &Writes<'_>) -> Result<u32, StateError> {
-    read(w.tables.at(SM).get(&w.txn, sm::CLUSTER_VERSION)?)
+    decode_record(w.tables.at(SM).get(&w.txn, sm::CLUSTER_VERSION_KEY)?)
 }
 
 /// Checks that this binary supports a cluster of this version.
-pub(crate) fn check(version: u32) -> Result<(), StateError> {
+pub(crate) fn check_supported(version: u32) -> Result<(), StateError> {
     if version <= VERSION_MAX {
         return Ok(());
     }
-    Err(StateError::Version { found: version, known: VERSION_MAX })
+    Err(StateError::ClusterVersionTooNew { found: version, supported_max: VERSION_MAX })
 }
 
 /// Checks the version record of a snapshot in the same way.
 pub(crate) fn check_record(record: &[u8]) -> Result<(), StateError> {
-    check(read(Some(record))?)
+    check_supported(decode_record(Some(record))?)
 }
 
 /// Decodes the version record. A state of the first release has none.
-fn read(record: Option<&[u8]>) -> Result<u32, StateError> {
+fn decode_record(record: Option<&[u8]>) -> Result<u32, StateError> {
     let Some(record) = record else { return Ok(VERSION_MIN) };
     let decode = || {
         let mut from = Reader::new(record);
         let version = from.u32("cluster version")?;
-        from.end("cluster version")?;
+        from.expect_end("cluster version")?;
         Ok::<u32, DecodeError>(version)
     };
     decode().map_err(|e| SM.damaged(e))
@@ -122,6 +122,6 @@ fn read(record: Option<&[u8]>) -> Result<u32, StateError> {
 impl View {
     /// Returns the cluster version, which defines the commands that the log may contain.
     pub fn cluster_version(&self) -> Result<u32, StateError> {
-        read(self.store.tables.at(SM).get(&self.txn, sm::CLUSTER_VERSION)?)
+        decode_record(self.store.tables.at(SM).get(&self.txn, sm::CLUSTER_VERSION_KEY)?)
     }
 }

@@ -17,27 +17,27 @@ impl Store {
     /// can see cannot be reused.
     pub fn view(&self) -> Result<View, StateError> {
         let begun = self.env.clone().static_read_txn();
-        let txn = begun.map_err(|source| StateError::Begin { kind: "read", source })?;
+        let txn = begun.map_err(|source| StateError::BeginTxn { kind: "read", source })?;
         Ok(View { store: self.clone(), txn })
     }
 }
 
 /// The log id and the membership. The state machine does not parse them.
-pub type Position<'v> = (&'v [u8], &'v [u8]);
+pub type RaftPosition<'v> = (&'v [u8], &'v [u8]);
 
 impl View {
     /// Returns the log index of the last command that this view contains; zero before the first command.
-    pub fn applied(&self) -> Result<Index, StateError> {
-        applied(&self.store.tables, &self.txn)
+    pub fn applied_index(&self) -> Result<Index, StateError> {
+        read_applied_index(&self.store.tables, &self.txn)
     }
 
     /// Returns the position that the last batch stored. The membership is empty before the first one is stored.
-    pub fn position(&self) -> Result<Option<Position<'_>>, StateError> {
+    pub fn raft_position(&self) -> Result<Option<RaftPosition<'_>>, StateError> {
         let sm = self.store.tables.at(SM);
-        let Some(log_id) = sm.get(&self.txn, sm::LOG_ID)? else {
+        let Some(log_id) = sm.get(&self.txn, sm::LOG_ID_KEY)? else {
             return Ok(None);
         };
-        let membership = sm.get(&self.txn, sm::MEMBERSHIP)?.unwrap_or_default();
+        let membership = sm.get(&self.txn, sm::MEMBERSHIP_KEY)?.unwrap_or_default();
         Ok(Some((log_id, membership)))
     }
 
@@ -47,13 +47,13 @@ impl View {
         let root = self.store.env.unnamed_database_stat();
         let own = 2 + root.branch_pages + root.leaf_pages + root.overflow_pages;
         let own = u64::try_from(own).expect("a count fits 64 bits");
-        TABLES.into_iter().try_fold(own, |sum, id| Ok(sum + self.store.tables.at(id).pages(&self.txn)?))
+        TABLES.into_iter().try_fold(own, |sum, id| Ok(sum + self.store.tables.at(id).page_count(&self.txn)?))
     }
 }
 
 /// Returns the log index of the last applied command that `txn` sees.
-pub(crate) fn applied(tables: &Tables, txn: &RoTxn<'_>) -> Result<Index, StateError> {
-    let Some(record) = tables.at(SM).get(txn, sm::APPLIED)? else {
+pub(crate) fn read_applied_index(tables: &Tables, txn: &RoTxn<'_>) -> Result<Index, StateError> {
+    let Some(record) = tables.at(SM).get(txn, sm::APPLIED_INDEX_KEY)? else {
         return Ok(Index::ZERO);
     };
     let bytes = record.try_into().map_err(|_| SM.damaged(DecodeError::Invalid { what: "applied index" }))?;

@@ -8,8 +8,8 @@ use crate::indexes::TableIndexes;
 use crate::schema::{AGENTS, CHECKS, NODES, SERVICES, SM, TOMBSTONES, Tables, sm};
 use crate::store::Store;
 use crate::table::TableId;
-use crate::times::Times;
-use crate::undo::Undo;
+use crate::times::CommandTimes;
+use crate::undo::UndoLog;
 use crate::{Changes, StateError};
 
 /// A write transaction and its changes so far.
@@ -21,23 +21,23 @@ pub(crate) struct Writes<'s> {
     pub(crate) tombstone_count: u64,
     pub(crate) changes: Changes,
     /// The times at which the current command was accepted.
-    pub(crate) times: Times,
+    pub(crate) times: CommandTimes,
     pub(crate) history: HistoryState,
     /// The overwritten records of the current transaction, if it can be undone.
-    pub(crate) undo: Option<Undo>,
+    pub(crate) undo: Option<UndoLog>,
     /// The largest size of the results that the current command may collect; `None`: no caller waits for results.
     pub(crate) result_bytes_max: Option<usize>,
     /// Whether the last command was a check point.
     pub(crate) at_check_point: bool,
     /// Whether a command was not one of those for keys. `changes` has only what clients can wait for, and not the audit, for example.
-    pub(crate) has_other_commands: bool,
-    stored: Stored,
+    pub(crate) has_non_kv_commands: bool,
+    initial_values: InitialValues,
 }
 
 /// The values that the store has at the begin of the transaction.
-struct Stored {
+struct InitialValues {
     indexes: TableIndexes,
-    times: Times,
+    times: CommandTimes,
 }
 
 impl<'s> Writes<'s> {
@@ -46,7 +46,7 @@ impl<'s> Writes<'s> {
         let tables = store.tables;
         let indexes = TableIndexes::load(&tables, &txn)?;
         let tombstone_count = tables.at(TOMBSTONES).len(&txn)?;
-        let times = Times::decode(tables.at(SM).get(&txn, sm::TIMES)?)?;
+        let times = CommandTimes::decode(tables.at(SM).get(&txn, sm::COMMAND_TIMES_KEY)?)?;
         let history = HistoryState::load(&tables, &txn)?;
         Ok(Writes {
             tables,
@@ -59,15 +59,15 @@ impl<'s> Writes<'s> {
             undo: None,
             result_bytes_max: None,
             at_check_point: false,
-            has_other_commands: false,
-            stored: Stored { indexes, times },
+            has_non_kv_commands: false,
+            initial_values: InitialValues { indexes, times },
         })
     }
 
     /// Writes a record that consists of several parts.
     pub(crate) fn put(&mut self, table: TableId, key: &[u8], parts: &[&[u8]]) -> Result<(), StateError> {
         self.save_for_undo(table, key)?;
-        self.touch_host(table, key);
+        self.record_host_change(table, key);
         self.tables.at(table).put_parts(&mut self.txn, key, parts)
     }
 
@@ -80,31 +80,31 @@ impl<'s> Writes<'s> {
         parts: &[&[u8]],
     ) -> Result<(), StateError> {
         self.save_for_undo(table, key)?;
-        self.touch_host(table, key);
+        self.record_host_change(table, key);
         self.tables.at(table).replace(&mut self.txn, key, old, parts)
     }
 
     /// Deletes a record. Returns whether it existed.
     pub(crate) fn delete(&mut self, table: TableId, key: &[u8]) -> Result<bool, StateError> {
         self.save_for_undo(table, key)?;
-        self.touch_host(table, key);
+        self.record_host_change(table, key);
         self.tables.at(table).delete(&mut self.txn, key)
     }
 
     /// Deletes every record whose key starts with `prefix`.
-    pub(crate) fn delete_under(&mut self, table: TableId, prefix: &[u8]) -> Result<(), StateError> {
+    pub(crate) fn delete_prefix(&mut self, table: TableId, prefix: &[u8]) -> Result<(), StateError> {
         if let Some(undo) = &mut self.undo {
-            for record in self.tables.at(table).under(&self.txn, prefix)? {
+            for record in self.tables.at(table).scan_prefix(&self.txn, prefix)? {
                 let (key, value) = record?;
                 undo.save(table, key, Some(value))?;
             }
         }
-        self.tables.at(table).delete_under(&mut self.txn, prefix)
+        self.tables.at(table).delete_prefix(&mut self.txn, prefix)
     }
 
     /// Begins to keep the overwritten records, so that the following writes can be undone.
     pub(crate) fn begin_undoable(&mut self) {
-        self.undo = Some(Undo::begin(self.indexes, self.tombstone_count, self.history.usage, &self.changes));
+        self.undo = Some(UndoLog::begin(self.indexes, self.tombstone_count, self.history.budget, &self.changes));
     }
 
     /// Keeps all writes since [`Writes::begin_undoable`].
@@ -116,7 +116,7 @@ impl<'s> Writes<'s> {
     pub(crate) fn undo_all(&mut self) -> Result<(), StateError> {
         let Some(undo) = self.undo.take() else { return Ok(()) };
         (self.indexes, self.tombstone_count) = (undo.indexes, undo.tombstone_count);
-        (self.history.usage, self.history.oldest_ms) = (undo.history, None);
+        (self.history.budget, self.history.oldest_change_ms) = (undo.history_budget, None);
         undo.roll_back(&self.tables, &mut self.txn, &mut self.changes)
     }
 
@@ -128,20 +128,20 @@ impl<'s> Writes<'s> {
     }
 
     /// Records the change of a host if the row belongs to one. The keys of these tables begin with the name of the host.
-    fn touch_host(&mut self, table: TableId, key: &[u8]) {
+    fn record_host_change(&mut self, table: TableId, key: &[u8]) {
         if [NODES, SERVICES, CHECKS, AGENTS].contains(&table) {
             let host = key.split(|byte| *byte == 0).next().unwrap_or_default();
-            self.changes.rows.push((WatchKind::Hosts, host.into()));
+            self.changes.rows.push((WatchKind::HostRows, host.into()));
         }
     }
 
     /// Commits the transaction, which makes all changes visible.
     pub(crate) fn commit(mut self) -> Result<Changes, StateError> {
-        if self.indexes != self.stored.indexes {
+        if self.indexes != self.initial_values.indexes {
             self.indexes.store(&self.tables, &mut self.txn)?;
         }
-        if self.times != self.stored.times {
-            self.tables.at(SM).put(&mut self.txn, sm::TIMES, &encoded(&self.times))?;
+        if self.times != self.initial_values.times {
+            self.tables.at(SM).put(&mut self.txn, sm::COMMAND_TIMES_KEY, &encoded(&self.times))?;
         }
         self.history.store(&self.tables, &mut self.txn)?;
         self.txn.commit()?;

@@ -6,9 +6,9 @@ mod common;
 
 use common::TestStore;
 use konsul_state::{
-    AclBindTo, AclBinding, AclChecked, AclMethod, AclMode, AclPolicy, AclRole, AclToken, AclWrite, Command, EnableAcl,
-    FormCluster, Identities, Index, KvWrite, Level, MANAGEMENT, NodeIdentity, Outcome, Proposal, ResolvedToken,
-    Resource, ServiceIdentity, VERSION_OF_SESSIONS, divide_group, lacks_acl_check,
+    AclAuthMethod, AclBindType, AclBindingRule, AclChecked, AclMode, AclPolicy, AclRole, AclToken, AclWrite, Command,
+    EnableAcl, FormCluster, Identities, Index, KvWrite, Level, MANAGEMENT_POLICY_ID, NodeIdentity, Outcome, Proposal,
+    ResolvedToken, Resource, ServiceIdentity, VERSION_OF_SESSIONS, divide_group, lacks_acl_check,
 };
 use std::cell::Cell;
 
@@ -42,7 +42,7 @@ impl Log {
 
     /// Stores a token whose secret has this hash.
     fn token(&self, id: u8, token: AclToken<'_>) {
-        self.change(AclWrite::Token(AclToken { accessor: [id; 16], secret: [id; 32], ..token }));
+        self.change(AclWrite::Token(AclToken { accessor: [id; 16], secret_hash: [id; 32], ..token }));
     }
 
     fn holder(&self, id: u8) -> Option<ResolvedToken> {
@@ -81,7 +81,7 @@ fn a_token_has_the_permissions_of_its_policies_roles_and_identities() {
     // Rows 49 and 51 of the truth table.
     log.token(2, AclToken { roles: vec![[5; 16]], policies: vec![[2; 16]], ..AclToken::default() });
     assert!(!log.allows(2, Key, "app/a", Read) && log.allows(1, Key, "app/a", Write), "each has its own permissions");
-    log.token(3, AclToken { policies: vec![MANAGEMENT], ..AclToken::default() });
+    log.token(3, AclToken { policies: vec![MANAGEMENT_POLICY_ID], ..AclToken::default() });
     assert!(log.allows(3, Acl, "", Write) && log.allows(3, Key, "", Write));
     // Row 52.
     log.change(AclWrite::DeletePolicy([1; 16]));
@@ -110,7 +110,7 @@ fn a_command_is_not_applied_after_permissions_were_revoked() {
     let write = KvWrite::Set { key: b"app/a", value: b"v", flags: 0 };
     let judged = |known_revocation: Index| {
         let mut command = Vec::new();
-        AclChecked { known_revocation, by: None, proposal: &write }.encode(&mut command);
+        AclChecked { known_revocation, attribution: None, proposal: &write }.encode(&mut command);
         log.apply(&Command::decode(&command).unwrap())
     };
     let known_revocation = log.store.store.view().unwrap().revocation_index().unwrap();
@@ -130,7 +130,7 @@ fn a_command_is_not_applied_after_access_control_was_switched_on() {
     let write = KvWrite::Set { key: b"app/a", value: b"v", flags: 0 };
     let known_revocation = log.store.store.view().unwrap().revocation_index().unwrap();
     let (mut judged, mut plain, mut group) = (Vec::new(), Vec::new(), Vec::new());
-    AclChecked { known_revocation, by: None, proposal: &write }.encode(&mut judged);
+    AclChecked { known_revocation, attribution: None, proposal: &write }.encode(&mut judged);
     write.encode(&mut plain);
     assert_eq!(log.apply(&Command::decode(&judged).unwrap()), Outcome::Written(true));
     log.change(AclWrite::Mode(AclMode::Watch));
@@ -142,8 +142,12 @@ fn a_command_is_not_applied_after_access_control_was_switched_on() {
 #[test]
 fn access_control_begins_with_its_first_token() {
     let log = Log::new();
-    let token =
-        |id| AclToken { accessor: [id; 16], secret: [id; 32], policies: vec![MANAGEMENT], ..AclToken::default() };
+    let token = |id| AclToken {
+        accessor: [id; 16],
+        secret_hash: [id; 32],
+        policies: vec![MANAGEMENT_POLICY_ID],
+        ..AclToken::default()
+    };
     let begin = |mode, id| {
         let mut command = Vec::new();
         EnableAcl { mode, token: token(id) }.encode(&mut command);
@@ -159,9 +163,14 @@ fn access_control_begins_with_its_first_token() {
 #[test]
 fn bootstrap_happens_once_and_names_and_secrets_are_unique() {
     let log = Log::new();
-    let first = AclToken { accessor: [1; 16], secret: [1; 32], policies: vec![MANAGEMENT], ..AclToken::default() };
+    let first = AclToken {
+        accessor: [1; 16],
+        secret_hash: [1; 32],
+        policies: vec![MANAGEMENT_POLICY_ID],
+        ..AclToken::default()
+    };
     assert_eq!(log.apply(&Command::Acl(AclWrite::Bootstrap(first.clone()))), Outcome::Written(true));
-    let second = AclToken { accessor: [2; 16], secret: [2; 32], ..first.clone() };
+    let second = AclToken { accessor: [2; 16], secret_hash: [2; 32], ..first.clone() };
     assert_eq!(log.apply(&Command::Acl(AclWrite::Bootstrap(second))), Outcome::Written(false));
     let thief = AclToken { accessor: [3; 16], ..first };
     assert!(matches!(log.apply(&Command::Acl(AclWrite::Token(thief))), Outcome::Refused(_)));
@@ -175,36 +184,41 @@ fn bootstrap_happens_once_and_names_and_secrets_are_unique() {
     log.change(AclWrite::Policy(AclPolicy { id: [1; 16], name: "renamed", rules: KEY, ..AclPolicy::default() }));
     log.change(AclWrite::Policy(AclPolicy { id: [2; 16], name: "policy-1", ..AclPolicy::default() }));
     let view = log.store.store.view().unwrap();
-    assert_eq!(view.acl_policy_named("renamed").unwrap(), Some([1; 16]));
+    assert_eq!(view.acl_policy_id_by_name("renamed").unwrap(), Some([1; 16]));
     assert_eq!(view.acl_mode().unwrap(), AclMode::Off);
 }
 
 #[test]
 fn deleting_an_auth_method_deletes_its_tokens() {
     let log = Log::new();
-    let binding = |id: u8, method| AclBinding { id: [id; 16], method, to: AclBindTo::Role, ..AclBinding::default() };
-    let early = log.apply(&Command::Acl(AclWrite::Binding(binding(1, "nomad"))));
+    let binding = |id: u8, method| AclBindingRule {
+        id: [id; 16],
+        method,
+        bind_type: AclBindType::Role,
+        ..AclBindingRule::default()
+    };
+    let early = log.apply(&Command::Acl(AclWrite::BindingRule(binding(1, "nomad"))));
     assert!(matches!(early, Outcome::Refused(_)), "{early:?}");
     for name in ["nomad", "other"] {
-        log.change(AclWrite::Method(AclMethod { name, config: "{}", ..AclMethod::default() }));
+        log.change(AclWrite::AuthMethod(AclAuthMethod { name, config: "{}", ..AclAuthMethod::default() }));
     }
-    log.change(AclWrite::Binding(binding(1, "nomad")));
-    log.change(AclWrite::Binding(binding(2, "other")));
-    log.token(1, AclToken { method: "nomad", ..AclToken::default() });
-    log.token(2, AclToken { method: "other", ..AclToken::default() });
+    log.change(AclWrite::BindingRule(binding(1, "nomad")));
+    log.change(AclWrite::BindingRule(binding(2, "other")));
+    log.token(1, AclToken { auth_method: "nomad", ..AclToken::default() });
+    log.token(2, AclToken { auth_method: "other", ..AclToken::default() });
     log.token(3, AclToken::default());
     let known = log.store.store.view().unwrap().revocation_index().unwrap();
-    log.change(AclWrite::DeleteMethod("nomad"));
+    log.change(AclWrite::DeleteAuthMethod("nomad"));
     let view = log.store.store.view().unwrap();
     assert!(view.revocation_index().unwrap() > known);
     assert_eq!([1, 2, 3].map(|id| log.holder(id).is_some()), [false, true, true]);
     assert_eq!(view.acl_bindings().unwrap().iter().map(|row| row.value.id[0]).collect::<Vec<_>>(), [2]);
-    let late = log.apply(&Command::Acl(AclWrite::Token(AclToken { method: "nomad", ..AclToken::default() })));
+    let late = log.apply(&Command::Acl(AclWrite::Token(AclToken { auth_method: "nomad", ..AclToken::default() })));
     assert!(matches!(late, Outcome::Refused(_)), "a client that logged in meanwhile: {late:?}");
     let nameless = AclWrite::Policy(AclPolicy { id: [9; 16], ..AclPolicy::default() });
     assert!(matches!(log.apply(&Command::Acl(nameless)), Outcome::Refused(_)));
     for absent in ["nomad", ""] {
-        assert_eq!(log.apply(&Command::Acl(AclWrite::DeleteMethod(absent))), Outcome::Written(false));
+        assert_eq!(log.apply(&Command::Acl(AclWrite::DeleteAuthMethod(absent))), Outcome::Written(false));
     }
 }
 
@@ -216,8 +230,8 @@ fn deleting_expired_tokens_does_not_count_as_a_revocation() {
     }
     let taken = || log.store.store.view().unwrap().revocation_index().unwrap();
     let known = taken();
-    assert_eq!(log.apply(&Command::Acl(AclWrite::DeleteExpired(100))), Outcome::Written(true));
+    assert_eq!(log.apply(&Command::Acl(AclWrite::DeleteExpiredTokens(100))), Outcome::Written(true));
     assert_eq!([1, 2, 3].map(|id| log.holder(id).is_some()), [true, false, true]);
-    assert_eq!(log.apply(&Command::Acl(AclWrite::DeleteExpired(100))), Outcome::Written(false));
+    assert_eq!(log.apply(&Command::Acl(AclWrite::DeleteExpiredTokens(100))), Outcome::Written(false));
     assert_eq!(taken(), known);
 }

@@ -9,8 +9,8 @@ mod mangled;
 use common::TestStore;
 use konsul_state::{
     CatalogWrite, Changes, Check, CheckReport, CheckStatus, Command, CreateJoinToken, HostRows,
-    JOIN_TOKEN_UNTIL_REVOKED, JOIN_TOKEN_USES_ANY, JOIN_TOKEN_USES_MAX, JoinRole, JoinTokenRefusal, Node, Outcome,
-    Proposal, Registration, RemoveAgent, Service, UseJoinToken, VERSION_MIN, VERSION_OF_AGENTS, WatchKind,
+    JOIN_TOKEN_UNTIL_REVOKED, JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JoinRole, JoinTokenRefusal, Node,
+    Outcome, Proposal, Registration, RemoveAgent, Service, UseJoinToken, VERSION_MIN, VERSION_OF_AGENTS, WatchKind,
 };
 use std::cell::Cell;
 
@@ -35,15 +35,20 @@ impl Log {
     }
 
     fn join(&self, name: &str, key: u8) -> Result<JoinRole, JoinTokenRefusal> {
-        let (id, spki, from) = (TOKEN, [key; 32], "10.0.0.7 on n1");
-        match self.apply(&Command::UseJoinToken(UseJoinToken { id, now_ms: 20, name, spki, from })).0 {
+        let (id, spki_hash, node_address) = (TOKEN, [key; 32], "10.0.0.7 on n1");
+        match self.apply(&Command::UseJoinToken(UseJoinToken { id, now_ms: 20, name, spki_hash, node_address })).0 {
             Outcome::JoinTokenUsed(used) => used,
             other => panic!("{other:?}"),
         }
     }
 
     fn remove(&self, name: &str) -> (Outcome, Changes) {
-        self.apply(&Command::RemoveAgent(RemoveAgent { name, now_ms: 30, by: "alice", from: "here" }))
+        self.apply(&Command::RemoveAgent(RemoveAgent {
+            name,
+            now_ms: 30,
+            requested_by: "alice",
+            client_address: "here",
+        }))
     }
 
     /// Registers a host with two services and a check of each, and one of its own.
@@ -66,7 +71,7 @@ impl Log {
     }
 
     fn host(&self, name: &str) -> HostRows {
-        self.store.store.view().unwrap().host(name).unwrap()
+        self.store.store.view().unwrap().host_rows(name).unwrap()
     }
 
     /// Returns the number of rows in the audit.
@@ -78,19 +83,19 @@ impl Log {
 fn token(role: JoinRole, uses_max: u32) -> CreateJoinToken<'static> {
     CreateJoinToken {
         id: TOKEN,
-        key: [1; 32],
+        public_key: [1; 32],
         role,
         uses_max,
         created_ms: 10,
         expires_ms: 90,
-        by: "alice",
-        from: "here",
+        requested_by: "alice",
+        client_address: "here",
     }
 }
 
 /// Returns the hosts that a command changed.
 fn hosts(changes: &Changes) -> Vec<&[u8]> {
-    let hosts = changes.rows.iter().filter(|(watched, _)| *watched == WatchKind::Hosts);
+    let hosts = changes.rows.iter().filter(|(watched, _)| *watched == WatchKind::HostRows);
     let mut hosts: Vec<&[u8]> = hosts.map(|(_, name)| &**name).collect();
     hosts.dedup();
     hosts
@@ -98,7 +103,7 @@ fn hosts(changes: &Changes) -> Vec<&[u8]> {
 
 #[test]
 fn a_host_joins_as_an_agent_and_its_repeated_request_is_not_recorded() {
-    let log = Log::new(JOIN_TOKEN_USES_ANY);
+    let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
     let before = log.audit_len();
     for _ in 0..2 {
         assert_eq!(log.join("Web7", 1), Ok(JoinRole::Agent));
@@ -106,14 +111,17 @@ fn a_host_joins_as_an_agent_and_its_repeated_request_is_not_recorded() {
     assert_eq!(log.audit_len(), before + 1);
     let view = log.store.store.view().unwrap();
     let host = view.agent_host("web7").unwrap().unwrap().value;
-    assert_eq!((host.name, host.spki, host.from, host.token), ("Web7", [1; 32], "10.0.0.7 on n1", TOKEN));
+    assert_eq!(
+        (host.name, host.spki_hash, host.join_address, host.join_token_id),
+        ("Web7", [1; 32], "10.0.0.7 on n1", TOKEN)
+    );
     assert_eq!(view.agent_hosts().unwrap().len(), 1);
     assert!(view.join_token(&TOKEN).unwrap().unwrap().uses.is_empty());
 }
 
 #[test]
 fn a_new_machine_with_the_name_of_an_old_one_begins_without_services() {
-    let log = Log::new(JOIN_TOKEN_USES_ANY);
+    let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
     log.join("web7", 1).unwrap();
     log.register("web7");
     log.join("web7", 1).unwrap();
@@ -121,12 +129,12 @@ fn a_new_machine_with_the_name_of_an_old_one_begins_without_services() {
     log.join("WEB7", 2).unwrap();
     assert_eq!(log.host("web7"), HostRows::default());
     let view = log.store.store.view().unwrap();
-    assert_eq!(view.agent_host("web7").unwrap().unwrap().value.spki, [2; 32]);
+    assert_eq!(view.agent_host("web7").unwrap().unwrap().value.spki_hash, [2; 32]);
 }
 
 #[test]
 fn a_removed_host_leaves_nothing_but_a_row_of_the_audit() {
-    let log = Log::new(JOIN_TOKEN_USES_ANY);
+    let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
     log.join("web7", 1).unwrap();
     log.register("web7");
     let (outcome, changes) = log.remove("Web7");
@@ -135,7 +143,7 @@ fn a_removed_host_leaves_nothing_but_a_row_of_the_audit() {
     let view = log.store.store.view().unwrap();
     assert!(view.agent_hosts().unwrap().is_empty());
     let event = view.audit(None, 1).unwrap()[0].event;
-    assert_eq!((event.event, event.who, event.what, event.outcome), ("agent.remove", "alice", "agent Web7", "ok"));
+    assert_eq!((event.event, event.client, event.target, event.outcome), ("agent.remove", "alice", "agent Web7", "ok"));
     let (outcome, changes) = log.remove("web7");
     assert_eq!(outcome, Outcome::Written(false));
     assert!(changes.is_empty(), "{changes:?}");
@@ -153,13 +161,17 @@ fn a_token_for_one_host_does_not_admit_it_again_after_its_removal() {
 
 #[test]
 fn a_non_expiring_token_marks_its_hosts_as_autoscaled() {
-    let log = Log::new(JOIN_TOKEN_USES_ANY);
+    let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
     let id = *b"bbbbbbbb";
-    let token =
-        CreateJoinToken { id, expires_ms: JOIN_TOKEN_UNTIL_REVOKED, ..token(JoinRole::Agent, JOIN_TOKEN_USES_ANY) };
+    let token = CreateJoinToken {
+        id,
+        expires_ms: JOIN_TOKEN_UNTIL_REVOKED,
+        ..token(JoinRole::Agent, JOIN_TOKEN_USES_UNLIMITED)
+    };
     assert_eq!(log.apply(&Command::CreateJoinToken(token)).0, Outcome::None);
     log.join("web7", 1).unwrap();
-    let later = UseJoinToken { id, now_ms: u64::MAX - 1, name: "web8", spki: [2; 32], from: "10.0.0.8 on n1" };
+    let later =
+        UseJoinToken { id, now_ms: u64::MAX - 1, name: "web8", spki_hash: [2; 32], node_address: "10.0.0.8 on n1" };
     assert_eq!(log.apply(&Command::UseJoinToken(later)).0, Outcome::JoinTokenUsed(Ok(JoinRole::Agent)));
     let view = log.store.store.view().unwrap();
     let is_autoscaled = |name| view.agent_host(name).unwrap().unwrap().value.is_autoscaled;
@@ -168,8 +180,8 @@ fn a_non_expiring_token_marks_its_hosts_as_autoscaled() {
 
 #[test]
 fn only_agent_tokens_allow_unlimited_uses_and_they_need_the_newer_version() {
-    let log = Log::new(JOIN_TOKEN_USES_ANY);
-    for (role, uses_max) in [(JoinRole::Voter, JOIN_TOKEN_USES_ANY), (JoinRole::Agent, JOIN_TOKEN_USES_MAX + 1)] {
+    let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
+    for (role, uses_max) in [(JoinRole::Voter, JOIN_TOKEN_USES_UNLIMITED), (JoinRole::Agent, JOIN_TOKEN_USES_MAX + 1)] {
         let create = CreateJoinToken { id: *b"bbbbbbbb", ..token(role, uses_max) };
         assert!(matches!(log.apply(&Command::CreateJoinToken(create)).0, Outcome::Refused(_)), "{role:?} {uses_max}");
     }
@@ -179,7 +191,7 @@ fn only_agent_tokens_allow_unlimited_uses_and_they_need_the_newer_version() {
 
 #[test]
 fn a_change_of_a_host_is_reported_under_its_name() {
-    let log = Log::new(JOIN_TOKEN_USES_ANY);
+    let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
     assert_eq!(hosts(&log.register("Web7")), [b"web7"]);
     assert!(hosts(&log.register("Web7")).is_empty(), "nothing changed");
     assert_eq!(hosts(&log.register("web8")), [b"web8"]);
@@ -187,7 +199,7 @@ fn a_change_of_a_host_is_reported_under_its_name() {
 
 #[test]
 fn a_subset_of_sent_rows_equals_the_subset_read_from_the_state() {
-    let log = Log::new(JOIN_TOKEN_USES_ANY);
+    let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
     log.register("web7");
     let sent = log.host("web7").encode();
     let rows = HostRows::decode(&sent).unwrap();
@@ -202,34 +214,34 @@ fn a_subset_of_sent_rows_equals_the_subset_read_from_the_state() {
     ];
     let view = log.store.store.view().unwrap();
     for (services, checks) in parts {
-        let expected = view.host_part("web7", services, checks).unwrap();
-        assert_eq!(rows.part(services, checks).unwrap(), expected, "{services:?} {checks:?}");
+        let expected = view.host_rows_subset("web7", services, checks).unwrap();
+        assert_eq!(rows.subset(services, checks).unwrap(), expected, "{services:?} {checks:?}");
     }
     mangled::fuzz(&[sent], |bytes| drop(HostRows::decode(bytes)));
 }
 
 #[test]
 fn changed_rows_are_merged_into_the_known_rows_of_a_host() {
-    let log = Log::new(JOIN_TOKEN_USES_ANY);
+    let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
     log.register("web7");
     let before = log.host("web7");
     let report = CheckReport { node: "web7", check_id: "of-web", status: CheckStatus::Warning, output: "slow" };
-    log.apply(&Command::Catalog(CatalogWrite::Report(report)));
+    log.apply(&Command::Catalog(CatalogWrite::ReportCheck(report)));
     let service = Some(Service { id: "App", name: "app", ..Service::default() });
     let node = Node { name: "web7", ..Node::default() };
     let registration = Registration { node, skip_node_update: true, service, ..Registration::default() };
     log.apply(&Command::Catalog(CatalogWrite::Register(registration)));
     let now = log.host("web7");
-    let changed = now.changed_since(before.newest().unwrap()).unwrap();
+    let changed = now.changed_since(before.newest_modify_index().unwrap()).unwrap();
     assert_eq!((changed.services().unwrap().len(), changed.checks().unwrap().len()), (1, 1));
-    assert_eq!(before.with_changed(changed).unwrap(), now);
-    assert_eq!(now.changed_since(now.newest().unwrap()).unwrap(), HostRows::default());
+    assert_eq!(before.with_changed_rows(changed).unwrap(), now);
+    assert_eq!(now.changed_since(now.newest_modify_index().unwrap()).unwrap(), HostRows::default());
 }
 
 /// Agents and servers of different versions exchange these bytes.
 #[test]
 fn rows_are_sent_in_format_1() {
-    let log = Log::new(JOIN_TOKEN_USES_ANY);
+    let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
     let node = Node { name: "n1", ..Node::default() };
     log.apply(&Command::Catalog(CatalogWrite::Register(Registration { node, ..Registration::default() })));
     let index = log.index.get().to_le_bytes();

@@ -8,28 +8,43 @@ use common::{TestStore, encoded};
 use heed::CommitOrAbort;
 use heed::types::Bytes;
 use konsul_state::{
-    AUDIT_EVENTS_MAX, AUDIT_ROWS_MAX, AUDIT_TEXT_BYTES_MAX, AdmitMember, AuditEvent, AuditId, Changes, Command,
+    AUDIT_BATCH_EVENTS_MAX, AUDIT_ROWS_MAX, AUDIT_TEXT_BYTES_MAX, AdmitMember, AuditEvent, AuditId, Changes, Command,
     CreateJoinToken, Index, JOIN_TOKEN_USES_MAX, JOIN_TOKENS_MAX, JoinRole, JoinTokenRefusal, KvWrite, Loader, Outcome,
-    RECORD_BYTES_MAX, Record, RetireMember, RevokeJoinToken, StateError, Store, UseJoinToken, WriteRecord,
+    RECORD_BYTES_MAX, Record, RetireMember, RevokeJoinToken, StateError, Store, UseJoinToken, WriteClusterRecord,
 };
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
-const EVENT: AuditEvent<'_> =
-    AuditEvent { time_ms: 1, event: "test.event", who: "somebody", from: "somewhere", what: "it", outcome: "ok" };
+const EVENT: AuditEvent<'_> = AuditEvent {
+    time_ms: 1,
+    event: "test.event",
+    client: "somebody",
+    client_address: "somewhere",
+    target: "it",
+    outcome: "ok",
+};
 
 fn create(id: [u8; 8], uses_max: u32, created_ms: u64, expires_ms: u64) -> Command<'static> {
-    let (role, key, by, from) = (JoinRole::Voter, [1; 32], "alice", "here");
-    Command::CreateJoinToken(CreateJoinToken { id, key, role, uses_max, created_ms, expires_ms, by, from })
+    let (role, public_key, requested_by, client_address) = (JoinRole::Voter, [1; 32], "alice", "here");
+    Command::CreateJoinToken(CreateJoinToken {
+        id,
+        public_key,
+        role,
+        uses_max,
+        created_ms,
+        expires_ms,
+        requested_by,
+        client_address,
+    })
 }
 
 fn use_token(id: [u8; 8], now_ms: u64, key: u8) -> Command<'static> {
-    Command::UseJoinToken(UseJoinToken { id, now_ms, name: "node", spki: [key; 32], from: "there" })
+    Command::UseJoinToken(UseJoinToken { id, now_ms, name: "node", spki_hash: [key; 32], node_address: "there" })
 }
 
 fn revoke(id: [u8; 8], now_ms: u64) -> Command<'static> {
-    Command::RevokeJoinToken(RevokeJoinToken { id, now_ms, by: "alice", from: "here" })
+    Command::RevokeJoinToken(RevokeJoinToken { id, now_ms, requested_by: "alice", client_address: "here" })
 }
 
 /// Returns the token id with this number.
@@ -129,7 +144,7 @@ proptest! {
             prop_assert_eq!(Some(outcome), expected, "{:?} at {}", step, now);
             prop_assert_eq!(audit_len(&node), rows, "{:?} at {}", step, now);
             let changed = before.join_tokens().unwrap() != node.store.view().unwrap().join_tokens().unwrap();
-            prop_assert_eq!(changes.cluster, changed, "{:?} at {}", step, now);
+            prop_assert_eq!(changes.affects_cluster_metadata, changed, "{:?} at {}", step, now);
             log.push((index, encoded(&command)));
         }
         for token in node.store.view().unwrap().join_tokens().unwrap() {
@@ -154,9 +169,9 @@ proptest! {
 #[test]
 fn the_audit_keeps_its_newest_rows() {
     let node = TestStore::new();
-    let per_command = u64::try_from(AUDIT_EVENTS_MAX).unwrap();
+    let per_command = u64::try_from(AUDIT_BATCH_EVENTS_MAX).unwrap();
     let commands = AUDIT_ROWS_MAX / per_command + 3;
-    let full = vec![EVENT; AUDIT_EVENTS_MAX];
+    let full = vec![EVENT; AUDIT_BATCH_EVENTS_MAX];
     for index in 2..2 + commands {
         assert_eq!(node.apply(index, &Command::Audit(full.clone())).0, Outcome::None);
     }
@@ -191,16 +206,25 @@ fn oversized_commands_are_refused_and_change_nothing() {
     let long = "x".repeat(AUDIT_TEXT_BYTES_MAX + 1);
     let large = vec![0; RECORD_BYTES_MAX + 1];
     let id = numbered(1);
-    let (role, key, uses_max) = (JoinRole::Voter, [1; 32], JOIN_TOKEN_USES_MAX);
-    let (by, from) = (long.as_str(), "here");
+    let (role, public_key, uses_max) = (JoinRole::Voter, [1; 32], JOIN_TOKEN_USES_MAX);
+    let (requested_by, client_address) = (long.as_str(), "here");
     let commands = [
-        Command::Audit(vec![EVENT; AUDIT_EVENTS_MAX + 1]),
-        Command::Audit(vec![EVENT, AuditEvent { what: &long, ..EVENT }]),
-        Command::Record(WriteRecord { key: b"ca", value: &large, index: 0 }),
-        Command::Record(WriteRecord { key: &large[..2_000], value: b"", index: 0 }),
-        Command::CreateJoinToken(CreateJoinToken { id, key, role, uses_max, created_ms: 1, expires_ms: 2, by, from }),
-        Command::RevokeJoinToken(RevokeJoinToken { id, now_ms: 1, by: "a", from: &long }),
-        Command::UseJoinToken(UseJoinToken { id, now_ms: 1, name: &long, spki: [1; 32], from: "there" }),
+        Command::Audit(vec![EVENT; AUDIT_BATCH_EVENTS_MAX + 1]),
+        Command::Audit(vec![EVENT, AuditEvent { target: &long, ..EVENT }]),
+        Command::Record(WriteClusterRecord { key: b"ca", value: &large, index: 0 }),
+        Command::Record(WriteClusterRecord { key: &large[..2_000], value: b"", index: 0 }),
+        Command::CreateJoinToken(CreateJoinToken {
+            id,
+            public_key,
+            role,
+            uses_max,
+            created_ms: 1,
+            expires_ms: 2,
+            requested_by,
+            client_address,
+        }),
+        Command::RevokeJoinToken(RevokeJoinToken { id, now_ms: 1, requested_by: "a", client_address: &long }),
+        Command::UseJoinToken(UseJoinToken { id, now_ms: 1, name: &long, spki_hash: [1; 32], node_address: "there" }),
     ];
     let node = TestStore::new();
     let digest = node.store.view().unwrap().digest().unwrap();
@@ -236,13 +260,16 @@ fn every_table_of_the_cluster_is_part_of_the_digest() {
     let commands = [
         create(numbered(1), 1, 10, 20),
         Command::Audit(vec![EVENT]),
-        Command::Record(WriteRecord { key: b"ca", value: b"", index: 0 }),
+        Command::Record(WriteClusterRecord { key: b"ca", value: b"", index: 0 }),
         Command::Retire(RetireMember { node_id: 1 }),
     ];
     let mut seen = BTreeSet::from([node.store.view().unwrap().digest().unwrap().0]);
     for (index, command) in (3..).zip(&commands) {
         let (_, changes) = node.apply(index, command);
-        assert_eq!(changes, Changes { cluster: !matches!(command, Command::Audit(_)), ..Changes::default() });
+        assert_eq!(
+            changes,
+            Changes { affects_cluster_metadata: !matches!(command, Command::Audit(_)), ..Changes::default() }
+        );
         assert!(seen.insert(node.store.view().unwrap().digest().unwrap().0), "{command:?}");
     }
 }
@@ -313,6 +340,6 @@ fn the_loader_refuses_records_of_the_cluster_that_it_cannot_read() {
         let mut loader = Loader::new(&node.store).unwrap();
         loader.put(Record { table: 1, key: b"format", value: &[1] }).unwrap();
         let error = loader.put(record).unwrap_err();
-        assert!(matches!(error, StateError::Record { .. }), "table {}: {error}", record.table);
+        assert!(matches!(error, StateError::DamagedRecord { .. }), "table {}: {error}", record.table);
     }
 }

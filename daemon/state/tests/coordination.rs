@@ -7,10 +7,10 @@ mod common;
 use common::{TestStore, encoded};
 use konsul_state::{
     Behavior, CatalogOp, CatalogRow, CatalogTable, CatalogVerb, CatalogWrite, Changes, Check, CheckReport, CheckStatus,
-    Command, Deregistration, EVENTS_MAX, EndHolders, Event, ExpireSessions, FormCluster, HostRows, Index, KvWrite,
-    Loader, LockWrite, Node, Outcome, PreparedQuery, PreparedQueryWrite, Proposal, Record, Registration, Restore,
-    Service, Session, SessionChange, SessionEnd, SessionWrite, StagedEntry, StateError, Times, TxnFailure, TxnOp,
-    TxnResult, VERSION_OF_SESSIONS, View, WatchKind, divide_group, lacks_acl_check, stamp,
+    Command, CommandTimes, Deregistration, EVENTS_MAX, EndSessionsAndRestore, Event, ExpireSessions, FormCluster,
+    HostRows, Index, KvWrite, Loader, LockWrite, Node, Outcome, PreparedQuery, PreparedQueryWrite, Proposal, Record,
+    Registration, Restore, Service, Session, SessionChange, SessionEndReason, SessionWrite, StagedEntry, StateError,
+    TxnFailure, TxnOp, TxnResult, VERSION_OF_SESSIONS, View, WatchKind, divide_group, lacks_acl_check, prepend_times,
 };
 use std::cell::Cell;
 
@@ -33,9 +33,9 @@ impl Log {
 
     fn apply(&self, command: &Command<'_>) -> (Outcome, Changes) {
         self.index.set(self.index.get() + 1);
-        let times = Times { wall_ms: 0, cluster_ms: self.now_ms.get() };
+        let times = CommandTimes { wall_ms: 0, cluster_ms: self.now_ms.get() };
         let mut batch = self.store.store.batch().unwrap();
-        let outcome = batch.apply(Index::new(self.index.get()), &stamp(times, &encoded(command))).unwrap();
+        let outcome = batch.apply(Index::new(self.index.get()), &prepend_times(times, &encoded(command))).unwrap();
         (outcome, batch.commit().unwrap())
     }
 
@@ -51,7 +51,7 @@ impl Log {
 
     fn report(&self, node: &str, check_id: &str, status: CheckStatus) -> Changes {
         let report = CheckReport { node, check_id, status, output: "" };
-        let (outcome, changes) = self.apply(&Command::Catalog(CatalogWrite::Report(report)));
+        let (outcome, changes) = self.apply(&Command::Catalog(CatalogWrite::ReportCheck(report)));
         assert_eq!(outcome, Outcome::Written(true));
         changes
     }
@@ -172,8 +172,8 @@ fn rows_are_counted_up_to_a_limit() {
     let view = log.view();
     assert_eq!(view.instances_up_to("web", 2).unwrap().map(|all| all.len()), Some(2));
     assert_eq!(view.instances_up_to("web", 1).unwrap(), None);
-    assert!(view.node_has_more_than("n1", 2).unwrap() && !view.node_has_more_than("n1", 3).unwrap());
-    assert_eq!(view.check_counts().unwrap(), [3, 0, 1]);
+    assert!(view.node_rows_exceed("n1", 2).unwrap() && !view.node_rows_exceed("n1", 3).unwrap());
+    assert_eq!(view.check_counts_by_status().unwrap(), [3, 0, 1]);
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn a_session_loses_its_locks_with_the_checks_it_depends_on() {
         (
             vec!["http"],
             Behavior::Release,
-            Command::Catalog(CatalogWrite::Report(CheckReport {
+            Command::Catalog(CatalogWrite::ReportCheck(CheckReport {
                 node: "n1",
                 check_id: "http",
                 status: CheckStatus::Critical,
@@ -296,16 +296,19 @@ fn every_session_that_comes_or_goes_is_reported_with_the_reason() {
     }
     let ended = |ids: &[[u8; 16]], why| ids.iter().map(|id| SessionChange::Ended { id: *id, why }).collect::<Vec<_>>();
     let (_, changes) = log.apply(&Command::Session(SessionWrite::End { id: ids[0], is_expired: false }));
-    assert_eq!(changes.sessions, ended(&ids[..1], SessionEnd::Client));
+    assert_eq!(changes.sessions, ended(&ids[..1], SessionEndReason::DestroyedByClient));
     let mut expired = Vec::new();
     ExpireSessions(&ids[..2]).encode(&mut expired);
     let (outcome, changes) = log.apply(&Command::decode(&expired).unwrap());
-    assert_eq!(changes.sessions, ended(&ids[1..2], SessionEnd::Expired));
+    assert_eq!(changes.sessions, ended(&ids[1..2], SessionEndReason::Expired));
     assert_eq!(ExpireSessions::outcome(outcome), Ok(()), "one that is gone is no failure");
-    assert_eq!(log.report("n1", "http", CheckStatus::Critical).sessions, ended(&ids[2..3], SessionEnd::Check));
+    assert_eq!(
+        log.report("n1", "http", CheckStatus::Critical).sessions,
+        ended(&ids[2..3], SessionEndReason::CheckFailed)
+    );
     let gone = Deregistration { node: "n1", service_id: "", check_id: "" };
     let (_, changes) = log.apply(&Command::Catalog(CatalogWrite::Deregister(gone)));
-    assert_eq!(changes.sessions, ended(&ids[3..], SessionEnd::Node));
+    assert_eq!(changes.sessions, ended(&ids[3..], SessionEndReason::NodeRemoved));
 }
 
 fn two_sessions(log: &Log, lock_delay_ns: u64) {
@@ -384,12 +387,12 @@ fn a_restore_ends_lock_holders_in_the_same_entry_and_keeps_their_lock_delay() {
     let id = [1; 16];
     log.apply(&Command::Restore(Restore::Begin { id }));
     let mut command = Vec::new();
-    EndHolders { holders: &[A], step: &Restore::Commit { id, entries: 0 } }.encode(&mut command);
+    EndSessionsAndRestore { session_ids: &[A], step: &Restore::Commit { id, entries: 0 } }.encode(&mut command);
     assert!(divide_group(&command).is_none(), "no other command may come between");
     assert!(!lacks_acl_check(&command), "a leader with access control accepts it");
     let (outcome, changes) = log.apply(&Command::decode(&command).unwrap());
-    assert_eq!(EndHolders::outcome(outcome), Ok(0));
-    assert_eq!(changes.sessions, [SessionChange::Ended { id: A, why: SessionEnd::Client }]);
+    assert_eq!(EndSessionsAndRestore::outcome(outcome), Ok(0));
+    assert_eq!(changes.sessions, [SessionChange::Ended { id: A, why: SessionEndReason::DestroyedByClient }]);
     assert_eq!(log.holder("k"), None);
     assert_eq!(log.lock("k", B), Outcome::Written(false));
     log.now_ms.set(6_000);
@@ -417,7 +420,7 @@ fn no_lock_index_is_reused_after_an_index_jump() {
     let next = Log::new();
     let store = TestStore::new();
     let mut loader = Loader::new(&store.store).unwrap();
-    log.view().records_continued(Index::new(1_000), |record| loader.put(record)).unwrap();
+    log.view().records_after_index_jump(Index::new(1_000), |record| loader.put(record)).unwrap();
     loader.finish().unwrap();
     // The state itself is changed in the same way.
     let mut batch = log.store.store.batch().unwrap();
@@ -455,7 +458,7 @@ fn a_transaction_with_locks_and_services_happens_whole_or_not_at_all() {
     let before = log.view().digest().unwrap();
     let failures = txn(&log, vec![lock(A), set(b"x"), add("db"), lock(B), set(b"y")]).unwrap_err();
     let what = "failed to lock key \"k\", lock is already held".to_owned();
-    assert_eq!(failures, [TxnFailure { op: 3, what }]);
+    assert_eq!(failures, [TxnFailure { op_index: 3, what }]);
     let after = log.view();
     assert!(after.kv_get(b"x").unwrap().0.is_none() && after.instances("db").unwrap().is_empty());
     assert_eq!(after.digest().unwrap(), before, "nothing is left of it");
@@ -517,9 +520,9 @@ fn an_instance_has_the_worst_status_of_its_own_and_its_hosts_checks() {
     log.report("n2", "alive", CheckStatus::Critical);
     let view = log.view();
     let summary = view.catalog_summary().unwrap();
-    let services: Vec<_> = summary.services.iter().map(|service| (service.name, service.instances)).collect();
+    let services: Vec<_> = summary.services.iter().map(|service| (service.name, service.instances_by_status)).collect();
     assert_eq!(services, [("db", [0, 0, 1]), ("web", [1, 1, 1])]);
-    let nodes: Vec<_> = summary.nodes.iter().map(|node| (node.name, node.status, node.services)).collect();
+    let nodes: Vec<_> = summary.nodes.iter().map(|node| (node.name, node.status, node.instance_count)).collect();
     let (passing, critical) = (CheckStatus::Passing, CheckStatus::Critical);
     assert_eq!(nodes, [("N1", passing, 1), ("n2", critical, 2), ("n3", passing, 1)]);
     assert_eq!(view.instance_count("WEB").unwrap(), 3);
@@ -532,18 +535,18 @@ fn a_host_is_read_with_everything_on_it_and_nothing_of_others() {
     let log = Log::new();
     log.register(web_on("n1"));
     log.register(web_on("n10"));
-    let host = log.view().host("N1").unwrap();
+    let host = log.view().host_rows("N1").unwrap();
     assert_eq!(host.node().unwrap().unwrap().value.name, "n1");
     assert_eq!(host.services().unwrap().len(), 1);
     assert_eq!(host.checks().unwrap().iter().map(|row| row.value.id).collect::<Vec<_>>(), ["alive", "http"]);
-    assert_eq!(log.view().host("n").unwrap(), HostRows::default());
+    assert_eq!(log.view().host_rows("n").unwrap(), HostRows::default());
 }
 
 #[test]
 fn the_newest_events_are_kept_and_their_ids_lead_to_their_indexes() {
     let log = Log::new();
     for _ in 0..EVENTS_MAX + 2 {
-        let event = Event { salt: [9; 8], name: "Deploy", payload: b"v2", ..Event::default() };
+        let event = Event { random_id_prefix: [9; 8], name: "Deploy", payload: b"v2", ..Event::default() };
         let (outcome, changes) = log.apply(&Command::Event(event));
         assert_eq!((outcome, names(&changes, WatchKind::Events)), (Outcome::None, vec!["deploy".to_owned()]));
     }
@@ -566,7 +569,7 @@ fn a_prepared_query_answers_for_its_name_and_a_template_for_all_that_begin_with_
     for created in [query(1, "Web"), template(2, "w"), template(3, "web-"), template(4, "")] {
         assert_eq!(write(PreparedQueryWrite::Create(created)), Outcome::Written(true));
     }
-    let answering = |name: &str| log.view().prepared_query_for(name).unwrap().map(|row| row.value.id[0]);
+    let answering = |name: &str| log.view().prepared_query_matching(name).unwrap().map(|row| row.value.id[0]);
     let found = ["web", "WEB-1", "webs", "w", "db"].map(answering);
     assert_eq!(found, [Some(1), Some(3), Some(2), Some(2), Some(4)]);
     let taken = write(PreparedQueryWrite::Create(query(5, "wEB")));

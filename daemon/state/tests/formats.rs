@@ -11,13 +11,13 @@ mod records;
 
 use common::{TestStore, encoded};
 use konsul_state::{
-    AclBindTo, AclBinding, AclMethod, AclMode, AclPolicy, AclRole, AclToken, AclWrite, AdmitMember, Attribution,
-    AuditEvent, Author, Behavior, CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, CheckPoint, CheckReport,
-    CheckStatus, Command, CreateJoinToken, Deregistration, Event, ForgetHistory, FormCluster, Identities, Index,
-    JoinRole, JoinTokenRefusal, KeepHistory, KvBatch, KvWrite, LockWrite, MANAGEMENT, Node, NodeIdentity, Origin,
-    Outcome, PreparedQuery, PreparedQueryWrite, PruneAudit, Reader, Registration, RemoveAgent, Restore, RetireMember,
-    RevokeJoinToken, Service, ServiceIdentity, Session, SessionWrite, StagedEntry, TxnEntry, TxnFailure, TxnOp,
-    TxnResult, UpgradeCluster, UseJoinToken, WriteRecord, Writer,
+    AclAuthMethod, AclBindType, AclBindingRule, AclMode, AclPolicy, AclRole, AclToken, AclWrite, AdmitMember,
+    Attribution, AuditEvent, Author, Behavior, CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, CheckPoint,
+    CheckReport, CheckStatus, Command, CreateJoinToken, Deregistration, Event, ForgetHistory, FormCluster, Identities,
+    Index, JoinRole, JoinTokenRefusal, KeepHistory, KvBatch, KvWrite, LockWrite, MANAGEMENT_POLICY_ID, Node,
+    NodeIdentity, Origin, Outcome, PreparedQuery, PreparedQueryWrite, PruneAudit, Reader, Registration, RemoveAgent,
+    Restore, RetireMember, RevokeJoinToken, Service, ServiceIdentity, Session, SessionWrite, StagedEntry, TxnEntry,
+    TxnFailure, TxnOp, TxnResult, UpgradeCluster, UseJoinToken, WriteClusterRecord, Writer,
 };
 use mangled::fuzz;
 use std::collections::BTreeMap;
@@ -66,10 +66,10 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         ("token-revoke", TOKEN_REVOKE),
         ("token-use", TOKEN_USE),
         ("audit", Command::Audit(vec![AUDIT_EVENT, AuditEvent::default()])),
-        ("record", Command::Record(WriteRecord { key: b"ca", value: b"\x00value\xff", index: 300 })),
+        ("record", Command::Record(WriteClusterRecord { key: b"ca", value: b"\x00value\xff", index: 300 })),
         ("retire", Command::Retire(RetireMember { node_id: 1 << 40 })),
         ("check-point", Command::CheckPoint(CheckPoint)),
-        ("upgrade", Command::Upgrade(UpgradeCluster { to: 300 })),
+        ("upgrade", Command::Upgrade(UpgradeCluster { target_version: 300 })),
         ("group", Command::Group(vec![b"\x01\x01\x03\x01a", b"\x01\x01\x03\x01b"])),
         ("lock", Command::Lock(LOCK)),
         ("unlock", Command::Lock(LockWrite { acquire: false, ..LOCK })),
@@ -92,7 +92,7 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         ),
         (
             "report",
-            Command::Catalog(CatalogWrite::Report(CheckReport {
+            Command::Catalog(CatalogWrite::ReportCheck(CheckReport {
                 node: "n",
                 check_id: "c",
                 status: CheckStatus::Warning,
@@ -105,7 +105,7 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         (
             "event",
             Command::Event(Event {
-                salt: [1, 2, 3, 4, 5, 6, 7, 8],
+                random_id_prefix: [1, 2, 3, 4, 5, 6, 7, 8],
                 name: "deploy",
                 payload: b"\x00v2",
                 node_filter: "n.*",
@@ -113,11 +113,14 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
                 tag_filter: "v1",
             }),
         ),
-        ("agent-remove", Command::RemoveAgent(RemoveAgent { name: "web7", now_ms: 300, by: "alice", from: "h" })),
+        (
+            "agent-remove",
+            Command::RemoveAgent(RemoveAgent { name: "web7", now_ms: 300, requested_by: "alice", client_address: "h" }),
+        ),
         ("forget-audit", Command::PruneAudit(PruneAudit { before_ms: 300 })),
         ("acl-mode", Command::Acl(AclWrite::Mode(AclMode::Watch))),
-        ("acl-hosts-only", Command::Acl(AclWrite::HostsOnly(true))),
-        ("acl-key-list", Command::Acl(AclWrite::KeyList(true))),
+        ("acl-hosts-only", Command::Acl(AclWrite::LocalAdminOnly(true))),
+        ("acl-key-list", Command::Acl(AclWrite::RequireListLevel(true))),
         ("acl-bootstrap", Command::Acl(AclWrite::Bootstrap(acl_token()))),
         ("acl-policy", Command::Acl(AclWrite::Policy(POLICY))),
         ("acl-role", Command::Acl(AclWrite::Role(acl_role()))),
@@ -125,15 +128,15 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         ("acl-delete-policy", Command::Acl(AclWrite::DeletePolicy(ID))),
         ("acl-delete-role", Command::Acl(AclWrite::DeleteRole(ID))),
         ("acl-delete-token", Command::Acl(AclWrite::DeleteToken(ID))),
-        ("acl-method", Command::Acl(AclWrite::Method(acl_method()))),
-        ("acl-binding", Command::Acl(AclWrite::Binding(acl_binding()))),
-        ("acl-delete-method", Command::Acl(AclWrite::DeleteMethod("nomad"))),
-        ("acl-delete-binding", Command::Acl(AclWrite::DeleteBinding(ID))),
-        ("acl-delete-expired", Command::Acl(AclWrite::DeleteExpired(300))),
+        ("acl-method", Command::Acl(AclWrite::AuthMethod(acl_method()))),
+        ("acl-binding", Command::Acl(AclWrite::BindingRule(acl_binding()))),
+        ("acl-delete-method", Command::Acl(AclWrite::DeleteAuthMethod("nomad"))),
+        ("acl-delete-binding", Command::Acl(AclWrite::DeleteBindingRule(ID))),
+        ("acl-delete-expired", Command::Acl(AclWrite::DeleteExpiredTokens(300))),
         ("judged", Command::AclChecked { known: 300, by: None, command: b"\x01\x10" }),
         ("judged-by", acl_checked(Author::Token(ID), KeepHistory::Required)),
-        ("judged-by-node", acl_checked(Author::Node("web7"), KeepHistory::Usual)),
-        ("judged-by-user", acl_checked(Author::User(300), KeepHistory::Nothing)),
+        ("judged-by-node", acl_checked(Author::AnonymousViaNode("web7"), KeepHistory::BestEffort)),
+        ("judged-by-user", acl_checked(Author::UnixUser(300), KeepHistory::Never)),
         ("forget-history", FORGET_HISTORY),
         (
             "txn-of-all",
@@ -151,12 +154,12 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
     ]
 }
 
-fn acl_checked(author: Author<'static>, keep: KeepHistory) -> Command<'static> {
-    Command::AclChecked { known: 300, by: Some(Attribution { author, keep }), command: b"\x01\x10" }
+fn acl_checked(author: Author<'static>, keep_history: KeepHistory) -> Command<'static> {
+    Command::AclChecked { known: 300, by: Some(Attribution { author, keep_history }), command: b"\x01\x10" }
 }
 
 const FORGET_HISTORY: Command<'_> =
-    Command::ForgetHistory(ForgetHistory { path: b"vault/", is_tree: true, keeps: Some(false) });
+    Command::ForgetHistory(ForgetHistory { path: b"vault/", is_tree: true, keeps_future_history: Some(false) });
 
 const LOCK: LockWrite<'_> = LockWrite { acquire: true, key: b"a/b", value: b"v", flags: 3, session: ID };
 
@@ -176,32 +179,32 @@ fn acl_role() -> AclRole<'static> {
         services: vec![ServiceIdentity { name: "web", datacenters: vec!["dc1"] }],
         nodes: vec![NodeIdentity { name: "n1", datacenter: "dc1" }],
     };
-    AclRole { id: ID, name: "r", description: "", policies: vec![ID, MANAGEMENT], identities }
+    AclRole { id: ID, name: "r", description: "", policies: vec![ID, MANAGEMENT_POLICY_ID], identities }
 }
 
 fn acl_token() -> AclToken<'static> {
     AclToken {
         accessor: ID,
-        secret: [7; 32],
-        sealed: b"sealed",
+        secret_hash: [7; 32],
+        sealed_secret: b"sealed",
         description: "t",
-        policies: vec![MANAGEMENT],
+        policies: vec![MANAGEMENT_POLICY_ID],
         roles: vec![ID],
         identities: Identities::default(),
         is_local: true,
         created_ms: 1_700_000_000_000,
         expires_ms: 300,
-        method: "nomad",
+        auth_method: "nomad",
     }
 }
 
-fn acl_method() -> AclMethod<'static> {
-    AclMethod { name: "nomad", display_name: "Nomad", description: "d", ttl_ms: 300, is_global: true, config: "{}" }
+fn acl_method() -> AclAuthMethod<'static> {
+    AclAuthMethod { name: "nomad", display_name: "Nomad", description: "d", ttl_ms: 300, is_global: true, config: "{}" }
 }
 
-fn acl_binding() -> AclBinding<'static> {
+fn acl_binding() -> AclBindingRule<'static> {
     let (selector, name) = ("value.team == web", "app-${value.team}");
-    AclBinding { id: ID, description: "d", method: "nomad", selector, to: AclBindTo::Role, name }
+    AclBindingRule { id: ID, description: "d", method: "nomad", selector, bind_type: AclBindType::Role, name }
 }
 
 fn session() -> Session<'static> {
@@ -258,43 +261,43 @@ fn check() -> Check<'static> {
         service_tags: Some(vec!["v1"]),
         kind: "http",
         definition: "{}",
-        job: "{\"http\":\"http://localhost/\"}",
-        origin: Origin::File,
+        agent_run_spec: "{\"http\":\"http://localhost/\"}",
+        origin: Origin::ConfigFile,
     }
 }
 
 fn token_create(role: JoinRole) -> Command<'static> {
     Command::CreateJoinToken(CreateJoinToken {
         id: *b"abcdefg2",
-        key: [7; 32],
+        public_key: [7; 32],
         role,
         uses_max: 1_000,
         created_ms: 1_700_000_000_000,
         expires_ms: 1_700_000_060_000,
-        by: "alice",
-        from: "10.0.0.1:5000",
+        requested_by: "alice",
+        client_address: "10.0.0.1:5000",
     })
 }
 
 const TOKEN_REVOKE: Command<'_> = Command::RevokeJoinToken(RevokeJoinToken {
     id: *b"abcdefg2",
     now_ms: 1_700_000_000_002,
-    by: "bob",
-    from: "10.0.0.2:5000",
+    requested_by: "bob",
+    client_address: "10.0.0.2:5000",
 });
 const TOKEN_USE: Command<'_> = Command::UseJoinToken(UseJoinToken {
     id: *b"abcdefg2",
     now_ms: 1_700_000_000_001,
     name: "node-é",
-    spki: [9; 32],
-    from: "10.0.0.3:5000",
+    spki_hash: [9; 32],
+    node_address: "10.0.0.3:5000",
 });
 const AUDIT_EVENT: AuditEvent<'_> = AuditEvent {
     time_ms: 1_700_000_000_003,
     event: "member.remove",
-    who: "alice",
-    from: "10.0.0.1:5000",
-    what: "node 7",
+    client: "alice",
+    client_address: "10.0.0.1:5000",
+    target: "node 7",
     outcome: "ok",
 };
 
@@ -319,7 +322,7 @@ fn outcomes() -> Vec<(&'static str, Outcome)> {
         create_index: 200,
         modify_index: 300,
     });
-    let failure = TxnFailure { op: 63, what: "key \"a\" doesn't exist".to_owned() };
+    let failure = TxnFailure { op_index: 63, what: "key \"a\" doesn't exist".to_owned() };
     vec![
         ("none", Outcome::None),
         ("written", Outcome::Written(true)),
@@ -396,7 +399,7 @@ fn outcomes_of_format_1_keep_their_meaning() {
         let bytes = &recorded[name];
         let mut from = Reader::new(bytes);
         assert_eq!(Outcome::decode(&mut from).as_ref(), Ok(&outcome), "{name}");
-        assert_eq!(from.end(name), Ok(()));
+        assert_eq!(from.expect_end(name), Ok(()));
         assert_eq!(encoded(&outcome), *bytes, "{name}");
     }
 }

@@ -11,7 +11,7 @@ use common::{TestStore, encoded, list};
 use konsul_state::{
     AdmitMember, AuditEvent, AuditId, AuditRow, Changes, CheckPoint, Command, CreateJoinToken, Entry, FormCluster,
     JoinRole, JoinToken, KvBatch, KvWrite, ListLimit, Outcome, Restore, RetireMember, RevokeJoinToken, StagedEntry,
-    TxnOp, TxnOutcome, TxnResult, UpgradeCluster, UseJoinToken, View, WriteRecord,
+    TxnOp, TxnOutcome, TxnResult, UpgradeCluster, UseJoinToken, View, WriteClusterRecord,
 };
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -63,26 +63,35 @@ fn token_id(w: &str) -> [u8; 8] {
 }
 
 fn token_write(words: &[&'static str]) -> Command<'static> {
-    let (by, from) = ("alice", "10.0.0.9:1");
+    let (requested_by, client_address) = ("alice", "10.0.0.9:1");
     match *words {
         ["token", "create", id, "key", key, "as", role, "uses", uses, "at", at, "until", until] => {
             Command::CreateJoinToken(CreateJoinToken {
                 id: token_id(id),
-                key: [key.parse().unwrap(); 32],
+                public_key: [key.parse().unwrap(); 32],
                 role: if role == "voter" { JoinRole::Voter } else { JoinRole::Learner },
                 uses_max: uses.parse().unwrap(),
                 created_ms: number(at),
                 expires_ms: number(until),
-                by,
-                from,
+                requested_by,
+                client_address,
             })
         }
-        ["token", "revoke", id, "at", at] => {
-            Command::RevokeJoinToken(RevokeJoinToken { id: token_id(id), now_ms: number(at), by, from })
-        }
+        ["token", "revoke", id, "at", at] => Command::RevokeJoinToken(RevokeJoinToken {
+            id: token_id(id),
+            now_ms: number(at),
+            requested_by,
+            client_address,
+        }),
         ["token", "use", id, "by", name, "key", key, "at", at] => {
-            let spki = [key.parse().unwrap(); 32];
-            Command::UseJoinToken(UseJoinToken { id: token_id(id), now_ms: number(at), name, spki, from: "10.0.0.7:2" })
+            let spki_hash = [key.parse().unwrap(); 32];
+            Command::UseJoinToken(UseJoinToken {
+                id: token_id(id),
+                now_ms: number(at),
+                name,
+                spki_hash,
+                node_address: "10.0.0.7:2",
+            })
         }
         _ => panic!("unknown change of a token {words:?}"),
     }
@@ -109,7 +118,7 @@ fn command(line: &'static str) -> Option<Command<'static>> {
             Command::Form(FormCluster { cluster_id: id(cluster_id), version: version.parse().unwrap() })
         }
         ["check", "point"] => Command::CheckPoint(CheckPoint),
-        ["upgrade", "to", version] => Command::Upgrade(UpgradeCluster { to: version.parse().unwrap() }),
+        ["upgrade", "to", version] => Command::Upgrade(UpgradeCluster { target_version: version.parse().unwrap() }),
         ["admit", name, "as", wished] => Command::Admit(AdmitMember { requested_id: number(wished), name }),
         ["restore", "begin", i] => Command::Restore(Restore::Begin { id: id(i) }),
         ["restore", "stage", i, key, value, "created", created] => {
@@ -120,12 +129,19 @@ fn command(line: &'static str) -> Option<Command<'static>> {
         ["restore", "commit", i, "entries", n] => Command::Restore(Restore::Commit { id: id(i), entries: number(n) }),
         ["restore", "abort", i] => Command::Restore(Restore::Abort { id: id(i) }),
         ["token", ..] => token_write(&words),
-        ["audit", "add", event, "by", who, "at", time] => {
-            let event = AuditEvent { time_ms: number(time), event, who, from: "here", what: "it", outcome: "ok" };
+        ["audit", "add", event, "by", client, "at", time] => {
+            let event = AuditEvent {
+                time_ms: number(time),
+                event,
+                client,
+                client_address: "here",
+                target: "it",
+                outcome: "ok",
+            };
             Command::Audit(vec![event; 2])
         }
         ["record", "put", key, value, "index", index] => {
-            Command::Record(WriteRecord { key: word(key), value: word(value), index: number(index) })
+            Command::Record(WriteClusterRecord { key: word(key), value: word(value), index: number(index) })
         }
         ["retire", node_id] => Command::Retire(RetireMember { node_id: number(node_id) }),
         _ => Command::Kv(kv_write(&words)?),
@@ -142,7 +158,9 @@ fn txn_lines(outcome: &TxnOutcome) -> String {
     match outcome {
         Ok(entries) if entries.is_empty() => "done, no results".to_owned(),
         Ok(entries) => entries.iter().map(entry).collect::<Vec<_>>().join("\n"),
-        Err(failures) => failures.iter().map(|f| format!("op {}: {}", f.op, f.what)).collect::<Vec<_>>().join("\n"),
+        Err(failures) => {
+            failures.iter().map(|f| format!("op {}: {}", f.op_index, f.what)).collect::<Vec<_>>().join("\n")
+        }
     }
 }
 
@@ -156,19 +174,21 @@ fn outcome_lines(outcome: &Outcome) -> String {
         Outcome::Restored { entries } => format!("{entries} entries"),
         Outcome::Refused(why) => format!("refused: {why}"),
         Outcome::Outdated => "judged too early".to_owned(),
-        Outcome::JoinTokenUsed(Ok(role)) => format!("joins as {}", role.word()),
+        Outcome::JoinTokenUsed(Ok(role)) => format!("joins as {}", role.api_name()),
         Outcome::JoinTokenUsed(Err(refusal)) => format!("may not join: {refusal}"),
         Outcome::Group(members) => members.iter().map(outcome_lines).collect::<Vec<_>>().join("\n"),
     }
 }
 
 fn changed(changes: &Changes) -> String {
-    if changes.all {
+    if changes.affects_everything {
         return "changed everything".to_owned();
     }
     let mut keys: Vec<_> = changes.keys.iter().map(|k| String::from_utf8_lossy(k)).collect();
-    keys.extend(changes.trees.iter().map(|tree| format!("the tree {}", String::from_utf8_lossy(tree)).into()));
-    if changes.cluster {
+    keys.extend(
+        changes.deleted_prefixes.iter().map(|tree| format!("the tree {}", String::from_utf8_lossy(tree)).into()),
+    );
+    if changes.affects_cluster_metadata {
         keys.push("the cluster".into());
     }
     if keys.is_empty() { "changed nothing".to_owned() } else { format!("changed {}", keys.join(" ")) }
@@ -183,7 +203,7 @@ fn query(node: &TestStore, line: &'static str) -> String {
     let view = node.store.view().unwrap();
     if let Some(ops) = line.strip_prefix("read:") {
         let ops: Vec<_> = split(ops).iter().map(|op| txn_op(op)).collect();
-        return txn_lines(&view.txn(&ops, usize::MAX).unwrap().unwrap());
+        return txn_lines(&view.run_read_only_txn(&ops, usize::MAX).unwrap().unwrap());
     }
     let words: Vec<_> = line.split_whitespace().collect();
     match *words.as_slice() {
@@ -196,7 +216,7 @@ fn query(node: &TestStore, line: &'static str) -> String {
             format!("{}index {}", listed.entries.iter().map(entry_line).collect::<String>(), listed.index)
         }
         ["keys", prefix, "separator", separator] => {
-            let keys = view.kv_keys(word(prefix), word(separator), ListLimit::NONE).unwrap().unwrap();
+            let keys = view.kv_keys(word(prefix), word(separator), ListLimit::UNLIMITED).unwrap().unwrap();
             let names: String = keys.keys.iter().map(|k| String::from_utf8_lossy(k) + "\n").collect();
             format!("{names}index {}", keys.index)
         }
@@ -216,7 +236,7 @@ fn cluster_query(view: &View, words: &[&str]) -> Option<String> {
             let after = AuditId { index: number(index), seq: seq.parse().unwrap() };
             rows(view.audit(Some(after), limit.parse().unwrap()).unwrap())
         }
-        ["record", key] => match view.record(word(key)).unwrap() {
+        ["record", key] => match view.cluster_record(word(key)).unwrap() {
             Some((value, index)) => format!("{:?} modified {index}", String::from_utf8_lossy(value)),
             None => "absent".to_owned(),
         },
@@ -231,15 +251,19 @@ fn cluster_query(view: &View, words: &[&str]) -> Option<String> {
 }
 
 fn token_line(t: &JoinToken) -> String {
-    let revoked = t.revoked.as_ref().map_or_else(String::new, |r| format!(" revoked at {} by {}", r.at_ms, r.by));
-    let uses: String = t.uses.iter().map(|u| format!("\n  {} from {} at {}", u.name, u.from, u.at_ms)).collect();
-    let (id, role, of) = (t.id_text(), t.role.word(), t.uses_max);
-    format!("{id} {role} {}/{of} {}..{} by {}{revoked}{uses}\n", t.uses.len(), t.created_ms, t.expires_ms, t.by)
+    let revoked = t.revoked.as_ref().map_or_else(String::new, |r| format!(" revoked at {} by {}", r.at_ms, r.client));
+    let uses: String =
+        t.uses.iter().map(|u| format!("\n  {} from {} at {}", u.name, u.node_address, u.at_ms)).collect();
+    let (id, role, of) = (t.id_text(), t.role.api_name(), t.uses_max);
+    format!("{id} {role} {}/{of} {}..{} by {}{revoked}{uses}\n", t.uses.len(), t.created_ms, t.expires_ms, t.created_by)
 }
 
 fn audit_line(row: &AuditRow<'_>) -> String {
-    let AuditEvent { time_ms, event, who, from, what, outcome } = row.event;
-    format!("{}.{} at {time_ms} {event} by {who} from {from}: {what}: {outcome}\n", row.id.index, row.id.seq)
+    let AuditEvent { time_ms, event, client, client_address, target, outcome } = row.event;
+    format!(
+        "{}.{} at {time_ms} {event} by {client} from {client_address}: {target}: {outcome}\n",
+        row.id.index, row.id.seq
+    )
 }
 
 fn play(script: &'static str) -> String {

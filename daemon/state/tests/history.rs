@@ -6,14 +6,14 @@ mod common;
 
 use common::{TestStore, encoded};
 use konsul_state::{
-    AclChecked, Attribution, Author, Behavior, CatalogWrite, ChangeKind, Command, Digest, ForgetHistory, FormCluster,
-    Index, KeepHistory, KvWrite, LockWrite, Node, Outcome, Proposal, Registration, Restore, Session, SessionWrite,
-    StagedEntry, Times, TxnOp, UpgradeCluster, VERSION_OF_AGENTS, VERSION_OF_SESSIONS, stamp,
+    AclChecked, Attribution, Author, Behavior, CatalogWrite, ChangeKind, Command, CommandTimes, Digest, ForgetHistory,
+    FormCluster, Index, KeepHistory, KvWrite, LockWrite, Node, Outcome, Proposal, Registration, Restore, Session,
+    SessionWrite, StagedEntry, TxnOp, UpgradeCluster, VERSION_OF_AGENTS, VERSION_OF_SESSIONS, prepend_times,
 };
 use std::cell::{Cell, RefCell};
 
 const ALICE: Author<'_> = Author::Token([1; 16]);
-const BOB: Author<'_> = Author::Node("n1");
+const BOB: Author<'_> = Author::AnonymousViaNode("n1");
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
 
@@ -35,8 +35,8 @@ impl Log {
     }
 
     fn apply(&self, command: &[u8]) -> Outcome {
-        let times = Times { wall_ms: 1_700_000_000_000 + self.now_ms.get(), cluster_ms: self.now_ms.get() };
-        self.entries.borrow_mut().push(stamp(times, command));
+        let times = CommandTimes { wall_ms: 1_700_000_000_000 + self.now_ms.get(), cluster_ms: self.now_ms.get() };
+        self.entries.borrow_mut().push(prepend_times(times, command));
         let mut batch = self.store.store.batch().unwrap();
         self.index.set(self.index.get() + 1);
         let outcome = batch.apply(Index::new(self.index.get()), self.entries.borrow().last().unwrap()).unwrap();
@@ -44,26 +44,33 @@ impl Log {
         outcome
     }
 
-    fn propose<P: Proposal>(&self, author: Author<'_>, keep: KeepHistory, proposal: &P) -> Outcome {
+    fn propose<P: Proposal>(&self, author: Author<'_>, keep_history: KeepHistory, proposal: &P) -> Outcome {
         let mut command = Vec::new();
-        AclChecked { known_revocation: Index::new(u64::MAX), by: Some(Attribution { author, keep }), proposal }
-            .encode(&mut command);
+        AclChecked {
+            known_revocation: Index::new(u64::MAX),
+            attribution: Some(Attribution { author, keep_history }),
+            proposal,
+        }
+        .encode(&mut command);
         self.apply(&command)
     }
 
     fn set(&self, author: Author<'_>, key: &str, value: &[u8]) {
         let set = KvWrite::Set { key: key.as_bytes(), value, flags: 0 };
-        assert_eq!(self.propose(author, KeepHistory::Usual, &set), Outcome::Written(true));
+        assert_eq!(self.propose(author, KeepHistory::BestEffort, &set), Outcome::Written(true));
     }
 
     fn delete(&self, author: Author<'_>, key: &str) {
         let delete = KvWrite::Delete { key: key.as_bytes() };
-        assert_eq!(self.propose(author, KeepHistory::Usual, &delete), Outcome::Written(true));
+        assert_eq!(self.propose(author, KeepHistory::BestEffort, &delete), Outcome::Written(true));
     }
 
-    fn forget(&self, path: &str, is_tree: bool, keeps: Option<bool>) {
-        while self.propose(ALICE, KeepHistory::Usual, &ForgetHistory { path: path.as_bytes(), is_tree, keeps })
-            == Outcome::Written(true)
+    fn forget(&self, path: &str, is_tree: bool, keeps_future_history: Option<bool>) {
+        while self.propose(
+            ALICE,
+            KeepHistory::BestEffort,
+            &ForgetHistory { path: path.as_bytes(), is_tree, keeps_future_history },
+        ) == Outcome::Written(true)
         {}
     }
 
@@ -102,12 +109,12 @@ fn a_change_records_its_author_and_the_previous_value() {
     log.delete(ALICE, "a");
     let view = log.store.store.view().unwrap();
     let changes = view.kv_history(b"a").unwrap();
-    let authors: Vec<Author<'_>> = changes.iter().map(|change| change.written.author).collect();
+    let authors: Vec<Author<'_>> = changes.iter().map(|change| change.write_info.author).collect();
     assert_eq!(authors, [ALICE, BOB, ALICE]);
-    assert_eq!(changes.iter().map(|change| change.written.index.get()).collect::<Vec<_>>(), [4, 3, 2]);
+    assert_eq!(changes.iter().map(|change| change.write_info.index.get()).collect::<Vec<_>>(), [4, 3, 2]);
     let old = changes[1].old.unwrap();
-    assert_eq!((old.value, old.written.author, old.written.index), (&b"1"[..], ALICE, Index::new(2)));
-    assert_eq!(old.written.time_ms, Some(1_700_000_001_000));
+    assert_eq!((old.value, old.write_info.author, old.write_info.index), (&b"1"[..], ALICE, Index::new(2)));
+    assert_eq!(old.write_info.time_ms, Some(1_700_000_001_000));
     let kinds = [ended(ChangeKind::Deleted, "2"), ended(ChangeKind::Changed, "1"), (ChangeKind::Created, None)];
     assert_eq!(log.history("a"), kinds);
 }
@@ -123,7 +130,7 @@ fn changes_by_one_author_within_a_minute_are_coalesced() {
     assert_eq!(log.history("a"), [ended(ChangeKind::Changed, "old"), (ChangeKind::Created, None)]);
     let view = log.store.store.view().unwrap();
     let newest = view.kv_history(b"a").unwrap()[0];
-    assert_eq!(newest.written.time_ms, Some(1_700_000_001_000 + 5 * MINUTE_MS), "the time of the current value");
+    assert_eq!(newest.write_info.time_ms, Some(1_700_000_001_000 + 5 * MINUTE_MS), "the time of the current value");
     log.wait(MINUTE_MS);
     log.set(BOB, "a", b"new");
     assert_eq!(log.history("a")[0], ended(ChangeKind::Changed, "9"));
@@ -148,7 +155,7 @@ fn a_transaction_that_deletes_and_creates_a_key_changes_it() {
         TxnOp::Write(KvWrite::Delete { key: b"a" }),
         TxnOp::Write(KvWrite::Set { key: b"a", value: b"2", flags: 0 }),
     ];
-    log.propose(BOB, KeepHistory::Usual, &ops);
+    log.propose(BOB, KeepHistory::BestEffort, &ops);
     assert_eq!(log.history("a"), [ended(ChangeKind::Changed, "1"), (ChangeKind::Created, None)]);
     log.delete(BOB, "a");
     assert_eq!(log.history("a")[0], ended(ChangeKind::Deleted, "1"));
@@ -161,7 +168,7 @@ fn a_failed_transaction_records_no_history() {
     let before = log.change_count();
     let lock = LockWrite { acquire: true, key: b"b", value: b"", flags: 0, session: [9; 16] };
     let ops = vec![TxnOp::Write(KvWrite::Set { key: b"a", value: b"2", flags: 0 }), TxnOp::Lock(lock)];
-    assert!(matches!(log.propose(BOB, KeepHistory::Usual, &ops), Outcome::Txn(Err(_))));
+    assert!(matches!(log.propose(BOB, KeepHistory::BestEffort, &ops), Outcome::Txn(Err(_))));
     assert_eq!((log.change_count(), log.history("a")), (before, vec![(ChangeKind::Created, None)]));
 }
 
@@ -174,11 +181,11 @@ fn a_lock_changes_neither_time_nor_author_of_a_value() {
     let session = Session { id: [9; 16], node: "n1", behavior: Behavior::Release, ..Session::default() };
     log.apply(&encoded(&Command::Session(SessionWrite::Create(session))));
     let lock = LockWrite { acquire: true, key: b"a", value: b"1", flags: 0, session: [9; 16] };
-    assert_eq!(log.propose(BOB, KeepHistory::Usual, &lock), Outcome::Written(true));
+    assert_eq!(log.propose(BOB, KeepHistory::BestEffort, &lock), Outcome::Written(true));
     log.apply(&encoded(&Command::Session(SessionWrite::End { id: [9; 16], is_expired: true })));
     let view = log.store.store.view().unwrap();
     assert!(view.kv_get(b"a").unwrap().1 > Index::new(2));
-    let written = view.kv_written(b"a").unwrap().unwrap();
+    let written = view.kv_write_info(b"a").unwrap().unwrap();
     assert_eq!((written.author, written.index), (ALICE, Index::new(2)));
     assert_eq!(log.history("a"), [(ChangeKind::Created, None)]);
 }
@@ -195,7 +202,7 @@ fn a_restore_is_the_author_of_the_values_that_it_writes() {
     }
     let view = log.store.store.view().unwrap();
     let newest = view.kv_history(b"a").unwrap()[0];
-    assert_eq!((newest.kind, newest.written.author), (ChangeKind::Changed, Author::Restore));
+    assert_eq!((newest.kind, newest.write_info.author), (ChangeKind::Changed, Author::Restore));
 }
 
 #[test]
@@ -256,20 +263,20 @@ fn a_deletion_is_kept_whole_or_not_at_all() {
             let keys: Vec<String> = (first..count.min(first + 1_000)).map(|n| format!("{prefix}{n:05}")).collect();
             let ops = keys.iter().map(|key| TxnOp::Write(KvWrite::Set { key: key.as_bytes(), value: b"v", flags: 0 }));
             // Parts of a large change do not use the history.
-            log.propose(ALICE, KeepHistory::Nothing, &ops.collect::<Vec<_>>());
+            log.propose(ALICE, KeepHistory::Never, &ops.collect::<Vec<_>>());
         }
     };
     fill("few/", 6_000);
     fill("many/", 6_000);
     let delete = |prefix: &'static [u8], keep| log.propose(BOB, keep, &KvWrite::DeleteTree { prefix });
-    assert_eq!(delete(b"few/", KeepHistory::Usual), Outcome::Written(true));
+    assert_eq!(delete(b"few/", KeepHistory::BestEffort), Outcome::Written(true));
     assert_eq!(log.change_count(), 6_000);
     let refused = delete(b"many/", KeepHistory::Required);
     assert_eq!(refused, Outcome::Written(true), "half of the units are reserved for it");
     assert_eq!(log.change_count(), 12_000);
     fill("more/", 9_000);
     assert!(matches!(delete(b"more/", KeepHistory::Required), Outcome::Refused(_)));
-    assert_eq!(delete(b"more/", KeepHistory::Usual), Outcome::Written(true));
+    assert_eq!(delete(b"more/", KeepHistory::BestEffort), Outcome::Written(true));
     assert_eq!(log.change_count(), 12_000);
     log.wait(100_000);
     fill("more/", 9_000);
@@ -284,13 +291,13 @@ fn a_deleted_tree_is_kept_whole_even_if_its_author_has_just_written_it() {
     log.set(ALICE, "app/old", b"2");
     log.set(ALICE, "app/new", b"3");
     let delete = KvWrite::DeleteTree { prefix: b"app/" };
-    assert_eq!(log.propose(ALICE, KeepHistory::Usual, &delete), Outcome::Written(true));
+    assert_eq!(log.propose(ALICE, KeepHistory::BestEffort, &delete), Outcome::Written(true));
     assert_eq!(log.history("app/old")[0], ended(ChangeKind::Deleted, "2"));
     assert_eq!(log.history("app/new"), [ended(ChangeKind::Deleted, "3"), (ChangeKind::Created, None)]);
 
     let kept = log.change_count();
     let ops = vec![TxnOp::Write(KvWrite::Set { key: b"app/new", value: b"4", flags: 0 }), TxnOp::Write(delete)];
-    log.propose(ALICE, KeepHistory::Usual, &ops);
+    log.propose(ALICE, KeepHistory::BestEffort, &ops);
     assert_eq!(log.change_count(), kept, "a transaction that creates and deletes a key does not change it");
 }
 
@@ -321,7 +328,7 @@ fn forgetting_removes_old_values_and_prevents_new_ones() {
     assert_eq!(log.history("vault/a"), [(ChangeKind::Changed, None)]);
     assert_eq!((log.history("other").len(), log.change_count()), (2, 2));
     let view = log.store.store.view().unwrap();
-    let exclusions = [&b"vault/a"[..], b"vault"].map(|key| view.kv_exclusion(key, false).unwrap());
+    let exclusions = [&b"vault/a"[..], b"vault"].map(|key| view.kv_history_exclusion(key, false).unwrap());
     assert_eq!(exclusions, [Some(&b"vault/"[..]), None]);
     log.forget("vault/", true, Some(true));
     log.set(BOB, "vault/a", b"newest");
@@ -340,9 +347,9 @@ fn keeping_old_values_again_removes_none_and_ends_all_exclusions_below_the_prefi
     log.forget("vault/", true, Some(true));
     assert_eq!(log.history("vault/a"), [ended(ChangeKind::Changed, "1"), (ChangeKind::Created, None)]);
     let view = log.store.store.view().unwrap();
-    let is_excluded = |key: &str| view.kv_exclusion(key.as_bytes(), false).unwrap().is_some();
+    let is_excluded = |key: &str| view.kv_history_exclusion(key.as_bytes(), false).unwrap().is_some();
     assert_eq!(["vault/db/a", "vault/key", "var"].map(is_excluded), [false, false, true]);
-    assert_eq!(view.kv_exclusion(b"var", true).unwrap(), None, "other keys begin with it, too");
+    assert_eq!(view.kv_history_exclusion(b"var", true).unwrap(), None, "other keys begin with it, too");
 }
 
 #[test]
@@ -352,11 +359,11 @@ fn an_older_cluster_version_records_no_history() {
     log.apply(&set(b"1"));
     log.apply(&set(b"2"));
     assert_eq!((log.change_count(), log.history("a")), (0, vec![(ChangeKind::Changed, None)]));
-    log.apply(&encoded(&Command::Upgrade(UpgradeCluster { to: VERSION_OF_AGENTS })));
+    log.apply(&encoded(&Command::Upgrade(UpgradeCluster { target_version: VERSION_OF_AGENTS })));
     log.set(ALICE, "a", b"3");
     let view = log.store.store.view().unwrap();
     let old = view.kv_history(b"a").unwrap()[0].old.unwrap();
-    assert_eq!((old.value, old.written.author, old.written.time_ms), (&b"2"[..], Author::Unknown, None));
+    assert_eq!((old.value, old.write_info.author, old.write_info.time_ms), (&b"2"[..], Author::Unknown, None));
 }
 
 #[test]
@@ -367,7 +374,7 @@ fn the_history_is_independent_of_apply_batching() {
         let author = if n % 3 == 0 { ALICE } else { BOB };
         log.set(author, &format!("a/{}", n % 5), format!("{n}").as_bytes());
         if n % 11 == 0 {
-            log.propose(author, KeepHistory::Usual, &KvWrite::DeleteTree { prefix: b"a/" });
+            log.propose(author, KeepHistory::BestEffort, &KvWrite::DeleteTree { prefix: b"a/" });
         }
         if n % 50 == 0 {
             log.wait(20 * DAY_MS);
@@ -376,7 +383,7 @@ fn the_history_is_independent_of_apply_batching() {
     let other = TestStore::new();
     let mut batch = other.store.batch().unwrap();
     for (index, entry) in (1..).zip(log.entries.borrow().iter()) {
-        batch.replay(Index::new(index), entry).unwrap();
+        batch.apply_without_outcome(Index::new(index), entry).unwrap();
     }
     batch.commit().unwrap();
     assert!(log.change_count() > 5, "{} changes are kept", log.change_count());

@@ -6,8 +6,8 @@ mod common;
 
 use common::{TestStore, encoded, list};
 use konsul_state::{
-    AdmitMember, Changes, Command, EntryList, Index, KvBatch, KvWrite, ListIndex, ListLimit, Loader, Outcome, Restore,
-    StagedEntry, StateError, TxnEntry, TxnFailure, TxnOp, TxnOutcome, TxnResult, View,
+    AdmitMember, Changes, Command, EntryList, Index, KvBatch, KvWrite, ListIndexScan, ListLimit, Loader, Outcome,
+    Restore, StagedEntry, StateError, TxnEntry, TxnFailure, TxnOp, TxnOutcome, TxnResult, View,
 };
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -178,7 +178,7 @@ impl Model {
         let (mut entries, mut failures) = (Vec::new(), Vec::new());
         for (n, op) in (0..).zip(ops) {
             let failure = self.txn_op(index, op, &mut entries);
-            failures.extend(failure.map(|what| TxnFailure { op: n, what }));
+            failures.extend(failure.map(|what| TxnFailure { op_index: n, what }));
         }
         if failures.is_empty() {
             return Ok(entries);
@@ -282,7 +282,7 @@ fn observe(view: &View) -> Observation {
     let list = |prefix: &&str| {
         let listed = list(view, prefix.as_bytes());
         check_pieces(view, prefix.as_bytes(), &listed);
-        let keys = view.kv_keys(prefix.as_bytes(), b"", ListLimit::NONE).unwrap().unwrap();
+        let keys = view.kv_keys(prefix.as_bytes(), b"", ListLimit::UNLIMITED).unwrap().unwrap();
         assert_eq!(keys.index, listed.index);
         assert!(keys.keys.iter().copied().eq(listed.entries.iter().map(|e| e.key)));
         (listed.entries.iter().map(|e| (e.key.to_vec(), entry(e))).collect(), listed.index.get())
@@ -292,7 +292,7 @@ fn observe(view: &View) -> Observation {
 
 /// Checks that a list that is read in pieces is equal to a list that is read at once.
 fn check_pieces(view: &View, prefix: &[u8], listed: &EntryList<'_>) {
-    let mut steps = ListIndex::of(prefix);
+    let mut steps = ListIndexScan::for_prefix(prefix);
     let index = (1..).find_map(|_| steps.step(view, 2).unwrap()).unwrap();
     assert_eq!((index, steps.is_empty()), (listed.index, listed.entries.is_empty()), "list {prefix:?}");
     let mut read: Vec<konsul_state::Entry<'_>> = Vec::new();
@@ -301,7 +301,7 @@ fn check_pieces(view: &View, prefix: &[u8], listed: &EntryList<'_>) {
     }
     assert_eq!(read, listed.entries);
     for separator in [&b"/"[..], b"b"] {
-        let cut = view.kv_keys(prefix, separator, ListLimit::NONE).unwrap().unwrap();
+        let cut = view.kv_keys(prefix, separator, ListLimit::UNLIMITED).unwrap().unwrap();
         let mut pieces: Vec<&[u8]> = Vec::new();
         loop {
             let (last, mut more) = (pieces.last().copied(), false);
@@ -323,13 +323,13 @@ fn check_indexes(before: &Observation, after: &Observation, changes: &Changes) {
     for (key, (old, new)) in KEYS.iter().zip(before.keys.iter().zip(&after.keys)) {
         assert!(new.1 >= old.1, "the index of key {key} went from {} to {}", old.1, new.1);
         assert!(new.1 > old.1 || new.0 == old.0, "key {key} changed under the same index {}", old.1);
-        let is_told = changes.all || changes.keys.iter().any(|k| **k == *key.as_bytes());
+        let is_told = changes.affects_everything || changes.keys.iter().any(|k| **k == *key.as_bytes());
         assert!(is_told || new.0 == old.0, "key {key} changed and no waiter was woken");
     }
     for (prefix, (old, new)) in PREFIXES.iter().zip(before.lists.iter().zip(&after.lists)) {
         assert!(new.1 >= old.1, "the index of list {prefix:?} went from {} to {}", old.1, new.1);
         assert!(new.1 > old.1 || new.0 == old.0, "list {prefix:?} changed under the same index {}", old.1);
-        let touched = changes.all || changes.keys.iter().any(|k| k.starts_with(prefix.as_bytes()));
+        let touched = changes.affects_everything || changes.keys.iter().any(|k| k.starts_with(prefix.as_bytes()));
         if !touched && !new.0.is_empty() && !prefix.is_empty() {
             assert_eq!(new.1, old.1, "the index of list {prefix:?} moved though nothing in it changed");
         }
@@ -493,7 +493,7 @@ impl Run {
         let replayed = TestStore::new();
         let mut batch = replayed.store.batch().unwrap();
         for (index, command) in &self.log {
-            batch.replay(Index::new(*index), command).unwrap();
+            batch.apply_without_outcome(Index::new(*index), command).unwrap();
         }
         batch.commit().unwrap();
         let replayed = replayed.store.view().unwrap().digest().unwrap();
@@ -505,8 +505,8 @@ impl Run {
         loader.finish().unwrap();
         let loaded = loaded.store.view().unwrap();
         assert_eq!(loaded.digest().unwrap(), digest, "from the log or from a snapshot");
-        assert_eq!(loaded.applied().unwrap(), view.applied().unwrap());
-        assert_eq!(view.applied().unwrap().get(), self.index);
+        assert_eq!(loaded.applied_index().unwrap(), view.applied_index().unwrap());
+        assert_eq!(view.applied_index().unwrap().get(), self.index);
     }
 }
 

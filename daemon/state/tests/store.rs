@@ -6,9 +6,9 @@ mod common;
 
 use common::{TestStore, encoded, list};
 use konsul_state::{
-    AdmitMember, Changes, CheckPoint, Command, DecodeError, Entry, FormCluster, Index, KEY_BYTES_MAX, KvBatch, KvWrite,
-    Loader, Outcome, Part, Record, Restore, StagedEntry, StateError, Store, TXN_RESULT_BYTES_MAX, TxnOp, TxnResult,
-    UpgradeCluster, VERSION_MAX,
+    AdmitMember, Changes, CheckPoint, Command, DecodeError, DeletionTarget, Entry, FormCluster, Index, KEY_BYTES_MAX,
+    KvBatch, KvWrite, Loader, Outcome, Record, Restore, StagedEntry, StateError, Store, TXN_RESULT_BYTES_MAX, TxnOp,
+    TxnResult, UpgradeCluster, VERSION_MAX,
 };
 use std::os::unix::fs::FileExt;
 
@@ -31,8 +31,8 @@ fn an_empty_store_shows_index_1_and_no_position() {
     assert_eq!(view.kv_get(b"a").unwrap(), (None, Index::new(1)));
     assert_eq!(view.kv_get(b"").unwrap(), (None, Index::new(1)));
     assert_eq!(list(&view, b"").index, Index::new(1));
-    assert_eq!(view.applied().unwrap(), Index::ZERO);
-    assert_eq!(view.position().unwrap(), None);
+    assert_eq!(view.applied_index().unwrap(), Index::ZERO);
+    assert_eq!(view.raft_position().unwrap(), None);
     assert_eq!(view.cluster_id().unwrap(), None);
     assert_eq!(view.key_count().unwrap(), 0);
 }
@@ -43,21 +43,21 @@ fn a_batch_becomes_visible_at_once_with_its_position() {
     let mut batch = node.store.batch().unwrap();
     batch.apply(Index::new(3), &encoded(&Command::Kv(set(b"a", b"1")))).unwrap();
     batch.apply(Index::new(4), &encoded(&Command::Kv(set(b"b", b"2")))).unwrap();
-    batch.set_position(Index::new(5), b"log-5", Some(b"members")).unwrap();
+    batch.set_raft_position(Index::new(5), b"log-5", Some(b"members")).unwrap();
     let before = node.store.view().unwrap();
     let changes = batch.commit().unwrap();
     assert_eq!(before.key_count().unwrap(), 0);
     assert_eq!(changes, Changes { keys: vec![(*b"a").into(), (*b"b").into()], ..Changes::default() });
     let after = node.store.view().unwrap();
     assert_eq!(after.key_count().unwrap(), 2);
-    assert_eq!(after.applied().unwrap(), Index::new(5));
-    assert_eq!(after.position().unwrap(), Some((&b"log-5"[..], &b"members"[..])));
+    assert_eq!(after.applied_index().unwrap(), Index::new(5));
+    assert_eq!(after.raft_position().unwrap(), Some((&b"log-5"[..], &b"members"[..])));
 
     let mut batch = node.store.batch().unwrap();
-    batch.set_position(Index::new(6), b"log-6", None).unwrap();
+    batch.set_raft_position(Index::new(6), b"log-6", None).unwrap();
     assert!(batch.commit().unwrap().is_empty());
     let kept = node.store.view().unwrap();
-    assert_eq!(kept.position().unwrap(), Some((&b"log-6"[..], &b"members"[..])));
+    assert_eq!(kept.raft_position().unwrap(), Some((&b"log-6"[..], &b"members"[..])));
     assert_eq!(kept.digest().unwrap(), after.digest().unwrap(), "the position is no part of the digest");
 }
 
@@ -77,7 +77,7 @@ fn a_command_of_a_newer_version_stops_before_it_is_applied() {
     for (bytes, what) in [(&[2, 1][..], "command version"), (&[1, 77], "command kind"), (&[1, 1, 77], "operation")] {
         let mut batch = node.store.batch().unwrap();
         let error = batch.apply(Index::new(2), bytes).unwrap_err();
-        let StateError::Command { index: 2, source: DecodeError::Unknown { what: found, .. } } = error else {
+        let StateError::DecodeCommand { index: 2, source: DecodeError::Unknown { what: found, .. } } = error else {
             panic!("{error:?}");
         };
         assert_eq!(found, what);
@@ -165,7 +165,7 @@ fn an_index_never_goes_back_when_old_tombstones_are_reaped() {
 }
 
 #[test]
-fn a_lock_survives_a_plain_write_and_its_fencing_number_stays() {
+fn a_plain_write_keeps_a_lock_and_its_fencing_token() {
     let session = [5; 16];
     let mut record = vec![1];
     for number in [42u64, 2, 3, 7] {
@@ -209,7 +209,10 @@ fn a_restore_that_is_not_complete_is_refused_and_changes_nothing() {
     refused(10, Restore::Abort { id: other });
     refused(11, Restore::Stage { id, entries: vec![staged(b"c", b"", 0, 1), staged(b"", b"", 0, 1)] });
     let (outcome, changes) = node.apply(12, &Command::Restore(Restore::Commit { id, entries: 1 }));
-    assert_eq!((outcome, changes), (Outcome::Restored { entries: 1 }, Changes { all: true, ..Changes::default() }));
+    assert_eq!(
+        (outcome, changes),
+        (Outcome::Restored { entries: 1 }, Changes { affects_everything: true, ..Changes::default() })
+    );
     refused(13, Restore::Commit { id, entries: 1 });
     let view = node.store.view().unwrap();
     assert_eq!(view.kv_get(b"a").unwrap(), (None, Index::new(12)));
@@ -248,9 +251,9 @@ fn a_prefix_scan_visits_each_entry_once_in_order_until_the_caller_stops() {
     let mut left = 2;
     let enough = view.kv_each(b"", |_| {
         left -= 1;
-        if left == 0 { Err(StateError::Order { table: "enough" }) } else { Ok(()) }
+        if left == 0 { Err(StateError::RecordOutOfOrder { table: "enough" }) } else { Ok(()) }
     });
-    assert!(matches!(enough, Err(StateError::Order { table: "enough" })));
+    assert!(matches!(enough, Err(StateError::RecordOutOfOrder { table: "enough" })));
     assert_eq!(left, 0, "nothing is read after the error");
 }
 
@@ -319,7 +322,7 @@ fn a_cluster_begins_with_the_version_it_was_formed_with() {
 fn a_newer_cluster_version_stops_the_node_before_anything_is_applied() {
     let node = TestStore::new();
     let before = node.store.view().unwrap().digest().unwrap();
-    let newer = encoded(&Command::Upgrade(UpgradeCluster { to: VERSION_MAX + 1 }));
+    let newer = encoded(&Command::Upgrade(UpgradeCluster { target_version: VERSION_MAX + 1 }));
     for unknown in [newer.as_slice(), &[1, 99], &[9, 1]] {
         let mut batch = node.store.batch().unwrap();
         let error = batch.apply(Index::new(2), unknown).unwrap_err();
@@ -351,14 +354,18 @@ fn a_read_only_transaction_reads_one_view_and_writes_nothing() {
     node.apply(2, &Command::Kv(set(b"a", b"v")));
     let view = node.store.view().unwrap();
     let ops = [TxnOp::Get { key: b"a" }, TxnOp::CheckIndex { key: b"a", index: 2 }];
-    let read = view.txn(&ops, usize::MAX).unwrap().unwrap().unwrap();
+    let read = view.run_read_only_txn(&ops, usize::MAX).unwrap().unwrap().unwrap();
     let value = |result: &TxnResult| match result {
         TxnResult::Key(entry) => entry.value.clone(),
         other => panic!("{other:?}"),
     };
     assert_eq!(read.iter().map(value).collect::<Vec<_>>(), [Some(b"v".to_vec()), None]);
-    let failed = view.txn(&[ops[0].clone(), TxnOp::Write(set(b"a", b"w"))], usize::MAX).unwrap().unwrap().unwrap_err();
-    assert_eq!(failed[0].op, 1);
+    let failed = view
+        .run_read_only_txn(&[ops[0].clone(), TxnOp::Write(set(b"a", b"w"))], usize::MAX)
+        .unwrap()
+        .unwrap()
+        .unwrap_err();
+    assert_eq!(failed[0].op_index, 1);
 }
 
 #[test]
@@ -402,21 +409,24 @@ fn the_loader_refuses_invalid_records() {
     };
     let unknown = after_format(Record { table: 77, key: b"k", value: b"" });
     assert!(matches!(unknown, StateError::UnknownTable { table: 77 }));
-    assert!(matches!(after_format(format), StateError::Order { table: "sm" }));
-    assert!(matches!(after_format(Record { table: 1, key: b"applied", value: b"" }), StateError::Order { .. }));
+    assert!(matches!(after_format(format), StateError::RecordOutOfOrder { table: "sm" }));
+    assert!(matches!(
+        after_format(Record { table: 1, key: b"applied", value: b"" }),
+        StateError::RecordOutOfOrder { .. }
+    ));
     let newer = after_format(Record { table: 2, key: b"k", value: &[3; 50] });
-    assert!(matches!(newer, StateError::Record { table: "kv", source: DecodeError::Unknown { .. } }));
+    assert!(matches!(newer, StateError::DamagedRecord { table: "kv", source: DecodeError::Unknown { .. } }));
 
     let node = TestStore::new();
     let mut loader = Loader::new(&node.store).unwrap();
     let newer = loader.put(Record { value: &[2], ..format }).unwrap_err();
-    assert!(matches!(newer, StateError::Format { found: 2, known: 1 }));
+    assert!(matches!(newer, StateError::UnsupportedFormat { found: 2, supported: 1 }));
     drop(loader);
     let unfinished = Loader::new(&node.store).unwrap().finish().unwrap_err();
-    assert!(matches!(unfinished, StateError::Format { found: 0, .. }));
+    assert!(matches!(unfinished, StateError::UnsupportedFormat { found: 0, .. }));
 
     node.apply(2, &Command::Kv(set(b"a", b"v")));
-    assert!(matches!(Loader::new(&node.store), Err(StateError::NotEmpty { .. })));
+    assert!(matches!(Loader::new(&node.store), Err(StateError::TableNotEmpty { .. })));
 }
 
 #[test]
@@ -428,7 +438,7 @@ fn a_store_that_was_filled_halfway_is_not_opened() {
     }
     drop(loader);
     let error = Store::open(node.store.env().clone()).unwrap_err();
-    assert!(matches!(error, StateError::Format { found: 0, known: 1 }), "{error}");
+    assert!(matches!(error, StateError::UnsupportedFormat { found: 0, supported: 1 }), "{error}");
 }
 
 #[test]
@@ -495,8 +505,8 @@ fn a_tree_that_is_deleted_in_steps_is_gone_and_nothing_else_is() {
     for keys_max in [1, 2, 7, 50, 160, 161, 1000] {
         let node = filled(all.iter().cloned(), b"v");
         let (mut index, mut left) = (3, 161);
-        while let Some(parts) = node.store.view().unwrap().first_part(b"t/", keys_max).unwrap() {
-            let ops = parts.iter().map(Part::deletion).collect();
+        while let Some(parts) = node.store.view().unwrap().first_deletion_step(b"t/", keys_max).unwrap() {
+            let ops = parts.iter().map(DeletionTarget::to_delete_write).collect();
             node.apply(index, &Command::Batch(KvBatch { atomic: false, ops }));
             let now = node.store.view().unwrap().kv_count(b"t/", usize::MAX).unwrap();
             assert_eq!(left - now, keys_max, "each step deletes as much as it may");
@@ -515,7 +525,7 @@ fn a_tree_that_is_deleted_in_steps_is_gone_and_nothing_else_is() {
 fn a_large_tree_is_named_by_its_prefix_when_it_is_deleted() {
     let node = filled((0..1_001).map(|n| format!("t/{n}")), b"v");
     let (_, changes) = node.apply(3, &Command::Kv(KvWrite::DeleteTree { prefix: b"t/" }));
-    assert_eq!(changes, Changes { trees: vec![(*b"t/").into()], ..Changes::default() });
+    assert_eq!(changes, Changes { deleted_prefixes: vec![(*b"t/").into()], ..Changes::default() });
 }
 
 #[test]
@@ -531,7 +541,7 @@ fn results_beyond_the_limit_are_not_collected_and_the_transaction_is_applied_all
     assert!(matches!(&outcome, Outcome::Refused(why) if why.contains("was applied")), "{outcome:?}");
     assert_eq!(changes.keys, [(*b"a").into()]);
     let mut batch = replayed.store.batch().unwrap();
-    batch.replay(Index::new(3), &encoded(&command)).unwrap();
+    batch.apply_without_outcome(Index::new(3), &encoded(&command)).unwrap();
     assert_eq!(batch.result_bytes(), 0);
     batch.commit().unwrap();
     let digest = |node: &TestStore| node.store.view().unwrap().digest().unwrap();

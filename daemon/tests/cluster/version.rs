@@ -7,7 +7,7 @@ use crate::support::{Cluster, Node};
 use bytes::Bytes;
 use konsul_api::upgrade::UpgradeStatus;
 use konsuld::metrics::Metrics;
-use konsuld::raft_types::{Entry, EntryPayload, IOFlushed, LogId, Proposal};
+use konsuld::raft_types::{EncodedCommand, Entry, EntryPayload, IOFlushed, LogId};
 use konsuld::storage::{Storage, StorageConfig};
 use konsuld::watch::Watches;
 use openraft::storage::RaftLogStorage;
@@ -25,14 +25,14 @@ fn append(node: &Node, command: &'static [u8]) {
         prezero_bytes: 0,
         tail_bytes_max: 1 << 20,
         payload_bytes_max: 1 << 20,
-        held_fds: Vec::new(),
+        held_state_dir_fds: Vec::new(),
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.block_on(async {
         let mut storage = Storage::open(&config, Watches::new(), &Metrics::new("n", "c").storage).unwrap();
         let last = storage.log.get_log_state().await.unwrap().last_log_id.unwrap();
         let next = LogId::new(*last.committed_leader_id(), last.index + 1);
-        let payload = EntryPayload::Normal(Proposal(Bytes::from_static(command)));
+        let payload = EntryPayload::Normal(EncodedCommand(Bytes::from_static(command)));
         storage.log.append([Entry { log_id: next, payload }], IOFlushed::noop()).await.unwrap();
         storage.close().await.unwrap();
     });

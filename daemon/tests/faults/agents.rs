@@ -14,7 +14,7 @@ use konsuld::cluster::enrol::{self, Applicant, JoinOutcome};
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::cluster::token::{Purpose, Token};
 use konsuld::raft::SupportedVersions;
-use konsuld::tls::{Material, Tls, TlsVersion};
+use konsuld::tls::{Tls, TlsCredentials, TlsVersion};
 use rcgen::{CertificateParams, KeyPair, SanType};
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
@@ -228,21 +228,25 @@ fn the_key_of_an_agent_is_refused_where_members_connect() {
     params.subject_alt_names = vec![SanType::URI(format!("konsul://node/{}", agent.name).try_into().unwrap())];
     let chain = vec![params.self_signed(&key).unwrap().into()];
     let roots = IdentityFiles::in_data_dir(&server.data_dir).load().unwrap().unwrap().roots;
-    let material =
-        Material { chain, key: PrivateKeyDer::Pkcs8(key.serialize_der().into()), roots, cross_signed: Vec::new() };
+    let material = TlsCredentials {
+        chain,
+        key: PrivateKeyDer::Pkcs8(key.serialize_der().into()),
+        roots,
+        cross_signed: Vec::new(),
+    };
     // This client does not offer the protocol of agents.
-    let called = call(Tls::of(&material, TlsVersion::V1_3).unwrap(), &agent.name, 2, server);
+    let called = call(Tls::from_credentials(&material, TlsVersion::V1_3).unwrap(), &agent.name, 2, server);
     assert!(called.is_err(), "{called:?}");
     wait_audited(server, "peer.refused", &["certificate"]);
 }
 
 /// Returns a token for members with the id and the secret of a token for agents.
 fn as_member_token(token: &Token) -> Token {
-    let Purpose::Agent { pin } = token.purpose() else { panic!("a token for agents") };
+    let Purpose::Agent { ca_pin } = token.purpose() else { panic!("a token for agents") };
     let digit = |c: u8| if c.is_ascii_lowercase() { c - b'a' } else { c - b'2' + 26 };
     let id = token.id().bytes().into_iter().fold(0, |bits: u64, c| bits << 5 | u64::from(digit(c)));
     let random = [&id.to_be_bytes()[3..], token.secret()].concat();
-    Token::from_random(Purpose::Join { pin }, Vec::new(), &random.try_into().unwrap())
+    Token::from_random(Purpose::Join { ca_pin }, Vec::new(), &random.try_into().unwrap())
 }
 
 #[test]
@@ -257,7 +261,7 @@ fn a_token_for_agents_admits_no_member() {
         rpc: "127.0.0.1:9".to_owned(),
         http: String::new(),
         wants_to_form: false,
-        versions: SupportedVersions::OWN,
+        versions: SupportedVersions::THIS_BINARY,
         datacenter: ReportedDatacenter(None),
         key: KeyPair::generate().unwrap(),
     };

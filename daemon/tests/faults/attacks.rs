@@ -18,7 +18,7 @@ use konsuld::cluster::token::{Purpose, Token};
 use konsuld::metrics::PeerMetrics;
 use konsuld::peer::{LocalIdentity, Pool, Transport, enrol};
 use konsuld::raft_types::NodeInfo;
-use konsuld::tls::{JoinTrust, Material, MemberId, Tls, TlsVersion};
+use konsuld::tls::{JoinTrust, MemberId, Tls, TlsCredentials, TlsVersion};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -57,7 +57,7 @@ impl Attacker {
             rpc: "10.77.0.254:8300".to_owned(),
             http: String::new(),
             wants_to_form: false,
-            versions: konsuld::raft::SupportedVersions::OWN,
+            versions: konsuld::raft::SupportedVersions::THIS_BINARY,
             datacenter: ReportedDatacenter(None),
             key,
         }
@@ -84,7 +84,7 @@ impl Attacker {
             http: String::new(),
             wants_to_form: false,
             csr: new_csr().unwrap().1,
-            versions: konsuld::raft::SupportedVersions::OWN,
+            versions: konsuld::raft::SupportedVersions::THIS_BINARY,
             datacenter: ReportedDatacenter(None),
         };
         let request = Envelope { body: &body.encode(), proof: None }.encode();
@@ -95,7 +95,7 @@ impl Attacker {
     /// Connects as a member with this certificate. The call must fail.
     fn call_as_member(&self, transport: Transport, node_id: u64, name: &str) {
         let local = LocalIdentity { cluster_id: Some(self.cluster_id), node_id, name: name.to_owned(), epoch: 0 };
-        let info = NodeInfo { name: self.name.clone(), rpc: self.rpc.clone(), http: String::new() };
+        let info = NodeInfo { name: self.name.clone(), peer_address: self.rpc.clone(), http_url: String::new() };
         // The call is never sent, because one of the two sides refuses the connection.
         let called = self.runtime.block_on(async {
             let pool = Pool::new(transport, local, PeerMetrics::default(), &Handle::current());
@@ -129,8 +129,8 @@ impl Attacker {
             hosts: Vec::new(),
         };
         let certificate = ca.issue(&csr, &subject, IssuePeriod { now_ms, lifetime: LONG_TIMEOUT * 100 }).unwrap();
-        let material = Material { chain: vec![certificate], key: key.into(), roots, cross_signed: Vec::new() };
-        Transport::Tls(Tls::of(&material, TlsVersion::V1_3).unwrap())
+        let material = TlsCredentials { chain: vec![certificate], key: key.into(), roots, cross_signed: Vec::new() };
+        Transport::Tls(Tls::from_credentials(&material, TlsVersion::V1_3).unwrap())
     }
 
     /// Tries tokens with wrong secrets as fast as possible, until there were enough guesses and the other threads are done. Returns the
@@ -189,17 +189,17 @@ fn token(node: &Node) -> Token {
 
 /// Tries to join with no token, an unknown one, a wrong secret, a revoked token, and a token of another cluster.
 fn tries_tokens(evil: &Attacker, leader: &Node, good: &Token) {
-    let Purpose::Join { pin } = good.purpose() else { panic!("a join token") };
-    evil.joins_without_token(pin);
+    let Purpose::Join { ca_pin } = good.purpose() else { panic!("a join token") };
+    evil.joins_without_token(ca_pin);
     wait_audited(leader, "join", "unknown");
-    assert_eq!(evil.try_join(&unknown_token(Purpose::Join { pin })), RefusalCode::Token);
+    assert_eq!(evil.try_join(&unknown_token(Purpose::Join { ca_pin })), RefusalCode::Token);
     assert_eq!(evil.try_join(&with_wrong_secret(good)), RefusalCode::Token);
     wait_audited(leader, "join", "bad_proof");
     let revoked = token(leader);
     konsulctl::run_ok(leader, &format!("cluster revoke-token {}", revoked.id()));
     assert_eq!(evil.try_join(&revoked), RefusalCode::Spent);
     wait_audited(leader, "join", "revoked");
-    let of_another_cluster = unknown_token(Purpose::Join { pin: [9; 32] });
+    let of_another_cluster = unknown_token(Purpose::Join { ca_pin: [9; 32] });
     assert!(evil.runtime.block_on(request_join(&of_another_cluster, &evil.rpc, &evil.applicant())).is_err());
     wait_audited(leader, "peer.refused", "alert");
 }
@@ -213,7 +213,7 @@ fn tries_certificates(evil: &Attacker, leader: &Node, cluster: &Cluster) {
         (cluster.nodes[cluster.followers()[0]].data_dir.clone(), &cluster.nodes[cluster.followers()[1]]);
     let stolen = IdentityFiles::in_data_dir(&stolen).load().unwrap().unwrap();
     let other = victim.status().unwrap().node.id;
-    evil.call_as_member(Transport::Tls(Tls::of(&stolen, TlsVersion::V1_3).unwrap()), other, &victim.name);
+    evil.call_as_member(Transport::Tls(Tls::from_credentials(&stolen, TlsVersion::V1_3).unwrap()), other, &victim.name);
     wait_audited(leader, "peer.refused", "handshake");
 }
 

@@ -6,7 +6,7 @@ use crate::support::members::wait_audited;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Http, Node, wait_until};
 use konsul_api::archive::{OfflineRestoreResponse, VerifyResponse};
-use konsul_api::epoch::recoveries;
+use konsul_api::epoch::recovery_count;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::process::Command;
@@ -195,7 +195,7 @@ fn a_lost_cluster_is_restored_from_an_encrypted_archive_with_higher_indexes() {
     let config = all[0].config.to_str().unwrap();
     let line = format!("snapshot restore b.kbs.age --empty-host --identity key.txt --config {config}");
     let restored: OfflineRestoreResponse = ctl(&cluster, &line);
-    assert_eq!((&restored.cluster_id, recoveries(restored.epoch)), (&cluster_id, 1));
+    assert_eq!((&restored.cluster_id, recovery_count(restored.epoch)), (&cluster_id, 1));
     cluster.nodes.iter().for_each(Node::start);
     let status = cluster.wait_healthy();
     assert_eq!(status.cluster_id, cluster_id);

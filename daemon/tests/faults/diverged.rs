@@ -6,7 +6,7 @@ use crate::support::ctl::konsulctl;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Http, Node, Options, wait_until};
 use konsul_api::audit::AuditRow;
-use konsul_api::cluster::CompareResponse;
+use konsul_api::cluster::StateComparisonResponse;
 use std::process::Command;
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn put(node: &Node, key: &str, value: &str) {
     assert!(reply.is_true(), "{}: {reply}", node.name);
 }
 
-fn compare(node: &Node) -> CompareResponse {
+fn compare(node: &Node) -> StateComparisonResponse {
     let reply = node.client().request("POST", "/v1/cluster/compare", b"").unwrap();
     assert_eq!(reply.status, 200, "{}: {reply}", node.name);
     reply.json()
@@ -63,7 +63,7 @@ fn assert_fenced(node: &Node) {
     assert_eq!(node.metric("konsul_raft_fenced", ""), Ok(1.0));
 }
 
-fn member<'a>(response: &'a CompareResponse, name: &str) -> &'a konsul_api::cluster::ComparedMember {
+fn member<'a>(response: &'a StateComparisonResponse, name: &str) -> &'a konsul_api::cluster::ComparedMember {
     response.members.iter().find(|member| member.name == name).unwrap()
 }
 

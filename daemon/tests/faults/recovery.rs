@@ -4,7 +4,7 @@ use crate::support::ctl::konsulctl;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Http, Node, Options, Timing, net, skip, wait_until};
 use konsul_api::cluster::JoinedResponse;
-use konsul_api::epoch::recoveries;
+use konsul_api::epoch::recovery_count;
 use konsul_api::join_token::JoinTokenResponse;
 use konsul_api::recover::{RecoverPlan, RecoverResponse, StoppedNode};
 use std::path::Path;
@@ -79,7 +79,7 @@ fn recover(cluster: &Cluster, survivor: &Node) -> RecoverResponse {
     let began = Instant::now();
     let recovered: RecoverResponse =
         ctl_json(&["recover", "apply", "--plan", plan, "--config", config, "--yes", "--json"]);
-    assert_eq!((recoveries(recovered.epoch), recovered.node_id), (1, would.survivor.node_id));
+    assert_eq!((recovery_count(recovered.epoch), recovered.node_id), (1, would.survivor.node_id));
     survivor.start();
     let mut client = Http::with_timeout(survivor.http, SHORT_TIMEOUT);
     wait_until("the survivor takes a write", || match client.put("x", "", b"after") {

@@ -1,7 +1,9 @@
 //! Hosts that join as agents: the cluster knows their keys, and they are not members.
 
 use crate::node::{Node, now_ms, wait_for};
-use konsul_state::{CheckStatus, CreateJoinToken, HostRows, JOIN_TOKEN_USES_ANY, JoinRole, RemoveAgent, SERF_HEALTH};
+use konsul_state::{
+    CheckStatus, CreateJoinToken, HostRows, JOIN_TOKEN_USES_UNLIMITED, JoinRole, RemoveAgent, SERF_HEALTH,
+};
 use konsuld::cluster::agent_entry::{self, AgentIdentity};
 use konsuld::cluster::entry_requests::EnterError;
 use konsuld::cluster::token::{self, Purpose, Token};
@@ -13,17 +15,17 @@ const CERT_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// Creates a token with which any number of hosts may join as agents.
 async fn token(node: &Node) -> Token {
-    let pin = node.authority.pin().unwrap().unwrap();
-    let token = token::generate(Purpose::Agent { pin }, vec![node.rpc.clone()], &SystemRandom::new()).unwrap();
+    let ca_pin = node.authority.pin().unwrap().unwrap();
+    let token = token::generate(Purpose::Agent { ca_pin }, vec![node.rpc.clone()], &SystemRandom::new()).unwrap();
     let create = CreateJoinToken {
         id: token.id().bytes(),
-        key: token::public_key(&token),
+        public_key: token::public_key(&token),
         role: JoinRole::Agent,
-        uses_max: JOIN_TOKEN_USES_ANY,
+        uses_max: JOIN_TOKEN_USES_UNLIMITED,
         created_ms: now_ms(),
         expires_ms: now_ms() + 3_600_000,
-        by: "test",
-        from: "",
+        requested_by: "test",
+        client_address: "",
     };
     node.consensus.propose(&create).await.unwrap();
     token
@@ -40,7 +42,7 @@ async fn join(token: &Token, name: &str, dir: &TempDir) -> Result<AgentIdentity,
 }
 
 fn rows(node: &Node, name: &str) -> HostRows {
-    node.consensus.state().view().unwrap().host(name).unwrap()
+    node.consensus.state().view().unwrap().host_rows(name).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -64,7 +66,7 @@ async fn a_host_joins_as_an_agent_and_its_name_is_free_after_its_removal() {
         let error = join(&token, name, &new).await.unwrap_err();
         assert!(matches!(&error, EnterError::Refused { why: found } if found.contains(why)), "{error}");
     }
-    let remove = RemoveAgent { name: "web7", now_ms: now_ms(), by: "test", from: "" };
+    let remove = RemoveAgent { name: "web7", now_ms: now_ms(), requested_by: "test", client_address: "" };
     assert!(n1.consensus.propose(&remove).await.unwrap().outcome);
     assert_eq!(rows(&n1, "web7"), HostRows::default());
     join(&token, "web7", &new).await.unwrap();

@@ -49,7 +49,7 @@ async fn three_nodes_become_a_cluster_with_one_token_and_no_file_copied() {
     wait_for("n3 votes", || n1.voters() == 3).await;
     for node in [&n1, &n2, &n3] {
         assert!(can_write(node, b"x").await);
-        let own = node.authority.tls().own_cert().unwrap().certified.unwrap();
+        let own = node.authority.tls().own_cert().unwrap().identity.unwrap();
         assert_eq!(own.member.unwrap().node_id, node.id());
     }
     wait_for("every voter can sign", || {
@@ -72,9 +72,9 @@ async fn without_a_valid_token_an_attempt_is_refused_and_audited_and_changes_not
     let dir = TempDir::new().unwrap();
     let me = new_applicant("n2", &dir);
     let good = n1.token(1, HOUR).await;
-    let Purpose::Join { pin } = good.purpose() else { panic!("a join token") };
+    let Purpose::Join { ca_pin } = good.purpose() else { panic!("a join token") };
 
-    let (unknown, _) = refused(&unknown_token(Purpose::Join { pin }), &n1, &me).await;
+    let (unknown, _) = refused(&unknown_token(Purpose::Join { ca_pin }), &n1, &me).await;
     let (wrong, _) = refused(&with_wrong_secret(&good), &n1, &me).await;
     assert_eq!((unknown, wrong), (RefusalCode::Token, RefusalCode::Token), "both get the same answer");
 
@@ -84,14 +84,14 @@ async fn without_a_valid_token_an_attempt_is_refused_and_audited_and_changes_not
     assert!(code == RefusalCode::Spent && why.contains("expired"), "{why}");
 
     let revoked = n1.token(1, HOUR).await;
-    let (id, now_ms, by, from) = (revoked.id().bytes(), now_ms(), "test", "");
-    n1.consensus.propose(&RevokeJoinToken { id, now_ms, by, from }).await.unwrap();
+    let (id, now_ms, requested_by, client_address) = (revoked.id().bytes(), now_ms(), "test", "");
+    n1.consensus.propose(&RevokeJoinToken { id, now_ms, requested_by, client_address }).await.unwrap();
     let (code, why) = refused(&revoked, &n1, &me).await;
     assert!(code == RefusalCode::Spent && why.contains("revoked"), "{why}");
 
-    let of_another_cluster = unknown_token(Purpose::Join { pin: [9; 32] });
+    let of_another_cluster = unknown_token(Purpose::Join { ca_pin: [9; 32] });
     let error = request_join(&of_another_cluster, &n1.rpc, &me).await.err().unwrap();
-    assert!(matches!(error, JoinCallError::Call { source: EnrolError::Tls { .. }, .. }), "{error:?}");
+    assert!(matches!(error, JoinCallError::Call { source: EnrolError::UntrustedServer { .. }, .. }), "{error:?}");
 
     let (code, why) = refused(&good, &n1, &new_applicant("n1", &TempDir::new().unwrap())).await;
     assert!(code == RefusalCode::Name && why.contains("is running"), "the leader's own name: {why}");
@@ -124,13 +124,15 @@ async fn the_right_token_works_however_many_wrong_ones_came_from_the_same_addres
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_too_old_learns_which_version_is_needed_and_its_token_stays_valid() {
     let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
-    wait_for("the newest cluster version", || n1.consensus.cluster_version().unwrap() == SupportedVersions::OWN.newest)
-        .await;
+    wait_for("the newest cluster version", || {
+        n1.consensus.cluster_version().unwrap() == SupportedVersions::THIS_BINARY.newest
+    })
+    .await;
     let token = n1.token(1, HOUR).await;
     let dir = TempDir::new().unwrap();
-    let old = Applicant { versions: SupportedVersions::LEGACY, ..new_applicant("n2", &dir) };
+    let old = Applicant { versions: SupportedVersions::FIRST_RELEASE, ..new_applicant("n2", &dir) };
     let (code, why) = refused(&token, &n1, &old).await;
-    let needed = format!("the cluster is at version {}", SupportedVersions::OWN.newest);
+    let needed = format!("the cluster is at version {}", SupportedVersions::THIS_BINARY.newest);
     assert!(code == RefusalCode::Version && why.contains(&needed) && why.contains("install konsuld"), "{why}");
     assert_eq!(n1.consensus.status().members.len(), 1);
     wait_for("the refusal is audited", || audit_outcomes(&n1).iter().any(|outcome| outcome.starts_with("refused: ")))
@@ -154,7 +156,7 @@ async fn a_recorded_request_is_refused_on_another_connection() {
         http: String::new(),
         wants_to_form: false,
         csr: konsuld::cluster::ca::new_csr().unwrap().1,
-        versions: SupportedVersions::OWN,
+        versions: SupportedVersions::THIS_BINARY,
         datacenter: ReportedDatacenter(None),
     };
     let body = body.encode();
@@ -261,7 +263,7 @@ fn enrol_response(token: Option<&Token>, exporter: &[u8; 32], request: &[u8]) ->
 #[test]
 fn nodes_without_a_cluster_promise_only_to_holders_of_the_same_token_and_prove_theirs() {
     let (ours, theirs) =
-        (unknown_token(Purpose::Bootstrap { nodes: 3 }), unknown_token(Purpose::Bootstrap { nodes: 3 }));
+        (unknown_token(Purpose::Bootstrap { node_count: 3 }), unknown_token(Purpose::Bootstrap { node_count: 3 }));
     let exporter = [1; 32];
     let request = |token: &Token, exporter: &[u8; 32]| {
         let request = EnrolRequest {
@@ -271,7 +273,7 @@ fn nodes_without_a_cluster_promise_only_to_holders_of_the_same_token_and_prove_t
             http: String::new(),
             wants_to_form: true,
             csr: Vec::new(),
-            versions: SupportedVersions::OWN,
+            versions: SupportedVersions::THIS_BINARY,
             datacenter: ReportedDatacenter(None),
         };
         let body = request.encode();

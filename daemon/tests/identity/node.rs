@@ -19,13 +19,13 @@ use konsuld::metrics::Metrics;
 use konsuld::peer::{
     Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool, QuorumStatus, Transport, serve,
 };
-use konsuld::raft::{AutopilotConfig, Consensus, Parts, RaftConfig, RequestingMember, SupportedVersions};
+use konsuld::raft::{AutopilotConfig, Consensus, ConsensusInputs, RaftConfig, RequestingMember, SupportedVersions};
 use konsuld::raft_types::{
     AppendEntriesRequest, AppendEntriesResponse, NodeInfo, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
 };
-use konsuld::storage::{Identity, SnapshotFile, Space, SpaceConfig, Storage, StorageConfig};
-use konsuld::tls::{Material, MemberId, Tls, TlsVersion};
+use konsuld::storage::{Identity, SnapshotFile, SpaceConfig, SpaceMonitor, Storage, StorageConfig};
+use konsuld::tls::{MemberId, Tls, TlsCredentials, TlsVersion};
 use konsuld::watch::Watches;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -65,7 +65,7 @@ struct Handler {
 }
 
 impl PeerHandler for Handler {
-    fn local(&self) -> LocalIdentity {
+    fn local_identity(&self) -> LocalIdentity {
         self.local.clone()
     }
 
@@ -80,35 +80,40 @@ impl PeerHandler for Handler {
         request: AppendEntriesRequest,
         leader: QuorumStatus,
     ) -> Result<AppendEntriesResponse, String> {
-        self.consensus.server().append(request, leader).await
+        self.consensus.peer_server().append(request, leader).await
     }
 
     async fn vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        self.consensus.server().vote(request).await
+        self.consensus.peer_server().vote(request).await
     }
 
     async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        self.consensus.server().pre_vote(request).await
+        self.consensus.peer_server().pre_vote(request).await
     }
 
     async fn transfer_leader(&self, request: TransferLeaderRequest) -> Result<TransferLeaderResponse, String> {
-        self.consensus.server().take_over(request).await
+        self.consensus.peer_server().take_over_leadership(request).await
     }
 
     fn snapshot_dir(&self) -> PathBuf {
         self.snapshots.clone()
     }
 
-    async fn snapshot(&self, vote: Vote, meta: SnapshotMeta, file: SnapshotFile) -> Result<SnapshotResponse, String> {
-        self.consensus.server().install(vote, meta, file).await
+    async fn install_snapshot(
+        &self,
+        vote: Vote,
+        meta: SnapshotMeta,
+        file: SnapshotFile,
+    ) -> Result<SnapshotResponse, String> {
+        self.consensus.peer_server().install_snapshot(vote, meta, file).await
     }
 
-    async fn forward(&self, from: PeerIdentity, request: Bytes) -> Bytes {
+    async fn handle_member_request(&self, from: PeerIdentity, request: Bytes) -> Bytes {
         let caller = RequestingMember { node_id: from.node_id, name: from.name, is_id_certified: from.is_id_certified };
-        self.consensus.server().respond(caller, request, Some(&self.authority)).await
+        self.consensus.peer_server().respond(caller, request, Some(&self.authority)).await
     }
 
-    async fn join(&self, _from: PeerIdentity, _request: Bytes) -> Bytes {
+    async fn handle_join(&self, _from: PeerIdentity, _request: Bytes) -> Bytes {
         panic!("nodes join this cluster by enrolling");
     }
 
@@ -120,7 +125,7 @@ impl PeerHandler for Handler {
         self.enroller.get().expect("set before the port is served").record_rejection(from, why);
     }
 
-    async fn enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> Bytes {
+    async fn handle_enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> Bytes {
         let enroller = self.enroller.get().expect("set before the port is served");
         enroller.respond(from, &exporter, &request).await
     }
@@ -152,7 +157,7 @@ fn storage(dir: &TempDir, metrics: &Metrics) -> Storage {
         prezero_bytes: 1 << 20,
         tail_bytes_max: 1 << 20,
         payload_bytes_max: 1 << 20,
-        held_fds: Vec::new(),
+        held_state_dir_fds: Vec::new(),
     };
     Storage::open(&config, Watches::new(), &metrics.storage).unwrap()
 }
@@ -167,7 +172,7 @@ fn raft_config() -> RaftConfig {
         propose_timeout: Duration::from_secs(10),
         inflight_bytes_max: 1 << 24,
         command_bytes_max: 1 << 20,
-        payload_entries_max: 512,
+        entries_per_append_max: 512,
         snapshot_entries: 50_000,
         keep_entries: 100_000,
         keep_bytes: 256 << 20,
@@ -181,7 +186,7 @@ pub(crate) struct NodeOptions {
     pub(crate) name: String,
     pub(crate) node_id: u64,
     pub(crate) is_founder: bool,
-    pub(crate) material: Material,
+    pub(crate) material: TlsCredentials,
     pub(crate) cert_lifetime: Duration,
     pub(crate) port: (TcpListener, String),
 }
@@ -207,7 +212,7 @@ impl Node {
             port,
         })
         .await;
-        node.consensus.membership().write_formation().await.unwrap();
+        node.consensus.membership().write_cluster_id().await.unwrap();
         let ca = node.authority.clone();
         // A new member becomes a voter without having been healthy for ten seconds.
         let before = node.consensus.membership().autopilot_config().unwrap();
@@ -226,19 +231,19 @@ impl Node {
         if fresh {
             storage.become_member(identity.clone()).await.unwrap();
         }
-        let tls = Tls::of(&material, TlsVersion::V1_3).unwrap();
+        let tls = Tls::from_credentials(&material, TlsVersion::V1_3).unwrap();
         let local = LocalIdentity { cluster_id: Some(CLUSTER), node_id, name: name.clone(), epoch: 0 };
         let pool = Pool::new(Transport::Tls(tls.clone()), local.clone(), metrics.peer.clone(), &Handle::current());
         let (data_dir, state_dir) = (dir.path().to_owned(), dir.path().join("state"));
         let space = SpaceConfig { data_dir, state_dir, reserve_bytes: 0, ballast_bytes: 0 };
         let snapshots = storage.state.store().snapshots().path().to_owned();
-        let parts = Parts {
+        let parts = ConsensusInputs {
             config: raft_config(),
             storage,
             identity,
-            info: NodeInfo { name, rpc: rpc.clone(), http: String::new() },
+            info: NodeInfo { name, peer_address: rpc.clone(), http_url: String::new() },
             pool: pool.clone(),
-            space: Arc::new(Space::open(space, metrics.storage.clone()).unwrap()),
+            space: Arc::new(SpaceMonitor::open(space, metrics.storage.clone()).unwrap()),
             metrics: metrics.of_replication(),
             clock,
         };
@@ -298,13 +303,14 @@ impl Node {
 
     /// Creates a token with which this many nodes may join.
     pub(crate) async fn token(&self, uses_max: u32, ttl: Duration) -> Token {
-        let pin = self.authority.pin().unwrap().unwrap();
+        let ca_pin = self.authority.pin().unwrap().unwrap();
         let random = ring::rand::SystemRandom::new();
-        let token = token::generate(Purpose::Join { pin }, Vec::new(), &random).unwrap();
-        let (id, key, created_ms) = (token.id().bytes(), token::public_key(&token), now_ms());
+        let token = token::generate(Purpose::Join { ca_pin }, Vec::new(), &random).unwrap();
+        let (id, public_key, created_ms) = (token.id().bytes(), token::public_key(&token), now_ms());
         let expires_ms = created_ms + u64::try_from(ttl.as_millis()).unwrap();
-        let (by, from, role) = ("test", "", JoinRole::Voter);
-        let made = CreateJoinToken { id, key, role, uses_max, created_ms, expires_ms, by, from };
+        let (requested_by, client_address, role) = ("test", "", JoinRole::Voter);
+        let made =
+            CreateJoinToken { id, public_key, role, uses_max, created_ms, expires_ms, requested_by, client_address };
         self.consensus.propose(&made).await.unwrap();
         token
     }
@@ -331,7 +337,7 @@ impl Node {
     }
 
     pub(crate) fn voters(&self) -> usize {
-        self.consensus.status().members.iter().filter(|member| member.voter).count()
+        self.consensus.status().members.iter().filter(|member| member.is_voter).count()
     }
 
     /// Stops the node in order, and returns the directory with its data.
@@ -351,7 +357,7 @@ pub(crate) fn applicant(name: &str, rpc: &str, files: &IdentityFiles) -> Applica
         rpc,
         http,
         wants_to_form: false,
-        versions: SupportedVersions::OWN,
+        versions: SupportedVersions::THIS_BINARY,
         datacenter: ReportedDatacenter(None),
         key: files.joining_key().unwrap(),
     }

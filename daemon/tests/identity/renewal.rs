@@ -36,7 +36,7 @@ async fn certificates_of_ten_seconds_are_renewed_on_all_nodes_without_a_lost_wri
         // The certificate may be renewed between the two reads.
         wait_for("what is used is what is kept", || {
             let kept = IdentityFiles::in_data_dir(node.dir.path()).load().unwrap().unwrap();
-            kept.chain == node.authority.tls().material().unwrap().chain
+            kept.chain == node.authority.tls().credentials().unwrap().chain
         })
         .await;
         let text = node.metrics.encode();

@@ -33,7 +33,7 @@ async fn an_agent_is_identified_by_its_key_and_uses_no_connection_slot_of_member
     let mut first = connect(&server, &host, ca.pin()).await.unwrap();
     let mut accepted = server.agents.recv().await.unwrap();
     let spki: [u8; 32] = Sha256::digest(key.subject_public_key_info()).into();
-    assert_eq!((accepted.name.as_str(), accepted.spki), ("web7", spki));
+    assert_eq!((accepted.name.as_str(), accepted.spki_sha256), ("web7", spki));
     assert_eq!(accepted.address, first.get_ref().0.local_addr().unwrap());
     let again = async { while connect(&server, &host, ca.pin()).await.is_err() {} };
     timeout(CLOSE_TIMEOUT, again).await.expect("the first connection still keeps the only place");
@@ -67,7 +67,7 @@ async fn members_connect_while_many_hosts_wait_for_their_handshakes() {
     }
     assert!(connect(&server, &host, ca.pin()).await.is_err(), "one address has no more places");
 
-    let member = Tls::of(&material(&ca, 2, "beta"), TlsVersion::V1_3).unwrap();
+    let member = Tls::from_credentials(&material(&ca, 2, "beta"), TlsVersion::V1_3).unwrap();
     member.connect(server.address.ip(), TcpStream::connect(server.address).await.unwrap()).await.unwrap();
     assert!(hosts.try_join_next().is_none(), "a handshake was computed on the runtime of consensus");
 

@@ -55,11 +55,11 @@ async fn a_valid_certificate_with_another_nodes_id_is_refused() {
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let beta = || transport(&material(&ca, 2, "beta"));
     let pool = connect_as(beta(), member(3, "beta"));
-    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::NodeId);
+    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::WrongNodeId);
     let pool = connect_as(beta(), member(2, "gamma"));
-    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::Name);
+    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::WrongName);
     let pool = connect_as(beta(), identity(Some([8; 16]), 2, "beta"));
-    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::NodeId);
+    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::WrongNodeId);
 }
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn a_server_with_a_valid_certificate_and_another_nodes_id_is_refused() {
     let error = refusal(&pool, &server.info, 1).await;
     let ours = matches!(
         &*error,
-        ConnectError::Handshake { source: HandshakeError::RefusedLocally { code: RefusedCode::NodeId, .. }, .. }
+        ConnectError::Handshake { source: HandshakeError::RefusedLocally { code: RefusedCode::WrongNodeId, .. }, .. }
     );
     assert!(ours, "{error:?}");
 }
@@ -81,9 +81,9 @@ async fn a_member_that_joins_again_with_its_certificate_is_refused() {
     let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let pool = connect_as(transport(&material(&ca, 2, "beta")), identity(None, 0, "beta"));
-    match pool.join(&server.info.rpc, Bytes::from_static(b"let me in"), LONG_TIMEOUT).await {
+    match pool.send_join_request(&server.info.peer_address, Bytes::from_static(b"let me in"), LONG_TIMEOUT).await {
         Err(CallError::NotSent { reason: NotSentReason::Connect(error), .. }) => {
-            assert_eq!(code(&error), RefusedCode::NodeId);
+            assert_eq!(code(&error), RefusedCode::WrongNodeId);
         }
         other => panic!("{other:?}"),
     }
@@ -96,7 +96,7 @@ async fn a_retired_or_renamed_node_is_refused() {
     server.handler.known_nodes.lock().unwrap().insert(2, NodeIdStatus::Retired);
     server.handler.known_nodes.lock().unwrap().insert(3, NodeIdStatus::Member { name: "gamma".to_owned() });
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));
-    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::Retired);
+    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::NodeIdRetired);
     // The certificate proves the id, so its name may be newer than that in the membership.
     for name in ["gamma", "delta"] {
         let pool = connect_as(transport(&material(&ca, 3, name)), member(3, name));
@@ -112,8 +112,8 @@ async fn a_node_that_is_retired_while_it_is_connected_is_cut_off() {
     pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT).await.unwrap();
     server.handler.known_nodes.lock().unwrap().insert(2, NodeIdStatus::Retired);
     let error = pool.call(1, &server.info, Bytes::from_static(b"hold"), LONG_TIMEOUT).await.unwrap_err();
-    assert!(matches!(error, CallError::Lost { .. } | CallError::NotSent { .. }), "{error:?}");
-    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::Retired);
+    assert!(matches!(error, CallError::NoResponse { .. } | CallError::NotSent { .. }), "{error:?}");
+    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::NodeIdRetired);
 }
 
 #[tokio::test]
@@ -121,11 +121,19 @@ async fn a_node_left_from_before_a_recovery_is_refused() {
     let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let beta = material(&ca, 2, "beta");
-    for (epoch, expected) in [(1, RefusedCode::Epoch), (7, RefusedCode::LeftBehind), (3_000_001, RefusedCode::Rival)] {
+    for (epoch, expected) in [
+        (1, RefusedCode::ClientEpochOutdated),
+        (7, RefusedCode::ServerEpochOutdated),
+        (3_000_001, RefusedCode::ConflictingEpochs),
+    ] {
         let pool = connect_as(transport(&beta), konsuld::peer::LocalIdentity { epoch, ..member(2, "beta") });
         assert_eq!(code(&*refusal(&pool, &server.info, 1).await), expected);
-        let reported = tokio::time::timeout(Duration::from_millis(1), pool.left_behind()).await;
-        assert_eq!(reported.is_ok(), expected == RefusedCode::Epoch, "only a node that was left behind learns it");
+        let reported = tokio::time::timeout(Duration::from_millis(1), pool.until_epoch_outdated()).await;
+        assert_eq!(
+            reported.is_ok(),
+            expected == RefusedCode::ClientEpochOutdated,
+            "only a node that was left behind learns it"
+        );
     }
 }
 
@@ -133,7 +141,7 @@ async fn a_node_left_from_before_a_recovery_is_refused() {
 async fn tls_1_1_is_refused() {
     let ca = new_ca();
     for min_version in [konsuld::tls::TlsVersion::V1_2, konsuld::tls::TlsVersion::V1_3] {
-        let tls = konsuld::tls::Tls::of(&material(&ca, 1, "alpha"), min_version).unwrap();
+        let tls = konsuld::tls::Tls::from_credentials(&material(&ca, 1, "alpha"), min_version).unwrap();
         let server = Server::start(konsuld::peer::Transport::Tls(tls)).await;
         let mut raw = TcpStream::connect(server.address).await.unwrap();
         raw.write_all(&tls_1_1_hello()).await.unwrap();
@@ -176,14 +184,14 @@ async fn an_exchange_of_certificates_drops_no_connection_and_holds_for_new_ones(
     // This is a complete rotation: trust both CAs, sign with the new one, and remove the old one.
     for (node, tls) in [(&mut alpha, &server_tls), (&mut beta, &client_tls)] {
         node.roots.push(new.certificate().clone());
-        tls.replace(node).unwrap();
+        tls.replace_credentials(node).unwrap();
     }
     say("trusted").await.unwrap();
     for (node, tls, fresh) in
         [(&mut alpha, &server_tls, material(&new, 1, "alpha")), (&mut beta, &client_tls, material(&new, 2, "beta"))]
     {
         *node = fresh;
-        tls.replace(node).unwrap();
+        tls.replace_credentials(node).unwrap();
     }
     say("exchanged").await.unwrap();
     assert_eq!(server.handler.handshakes.load(Ordering::SeqCst), 1, "one handshake, hence one connection");

@@ -3,7 +3,7 @@
 use crate::certs::TestCa;
 use crate::fake::{BARRIER_CALLS, CLUSTER, Server, client_identity, connect_as, echo_response, pair};
 use bytes::Bytes;
-use konsuld::peer::{CallError, LocalIdentity, LostReason, NotSentReason, Transport};
+use konsuld::peer::{CallError, LocalIdentity, NoResponseReason, NotSentReason, Transport};
 use konsuld::raft_types::NodeInfo;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -54,7 +54,7 @@ async fn a_connection_that_breaks_after_sending_loses_the_call() {
     server.handler.held_requests.acquire().await.unwrap().forget();
     server.kill().await;
     let error = call.await.unwrap().unwrap_err();
-    assert!(matches!(error, CallError::Lost { reason: LostReason::Broken(_), .. }), "{error:?}");
+    assert!(matches!(error, CallError::NoResponse { reason: NoResponseReason::ConnectionBroken(_), .. }), "{error:?}");
 }
 
 #[tokio::test]
@@ -62,7 +62,7 @@ async fn a_call_without_a_response_in_time_is_lost_and_the_connection_serves_on(
     let (_ca, server, pool) = pair().await;
     let short = Duration::from_millis(300);
     let error = pool.call(1, &server.info, Bytes::from_static(b"hold"), short).await.unwrap_err();
-    assert!(matches!(error, CallError::Lost { reason: LostReason::TimedOut { .. }, .. }), "{error:?}");
+    assert!(matches!(error, CallError::NoResponse { reason: NoResponseReason::TimedOut { .. }, .. }), "{error:?}");
     pool.call(1, &server.info, Bytes::from_static(b"next"), LONG_TIMEOUT).await.unwrap();
     assert_eq!(server.handler.handshakes.load(Ordering::SeqCst), 1);
 }
@@ -80,7 +80,7 @@ async fn a_refused_connection_means_not_sent() {
 async fn a_peer_that_accepts_without_a_greeting_means_not_sent() {
     let ca = TestCa::new();
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let info = NodeInfo { rpc: silent.local_addr().unwrap().to_string(), ..NodeInfo::default() };
+    let info = NodeInfo { peer_address: silent.local_addr().unwrap().to_string(), ..NodeInfo::default() };
     let pool = connect_as(Transport::Tls(ca.tls("beta")), client_identity());
     let error = pool.call(1, &info, Bytes::from_static(b"hi"), Duration::from_millis(100)).await.unwrap_err();
     assert!(matches!(error, CallError::NotSent { reason: NotSentReason::TimedOut { .. }, .. }), "{error:?}");
@@ -91,7 +91,7 @@ async fn a_request_longer_than_a_frame_is_not_sent() {
     let (_ca, server, pool) = pair().await;
     let request = Bytes::from(vec![0; konsuld::peer::FRAME_BYTES_MAX]);
     let error = pool.call(1, &server.info, request, LONG_TIMEOUT).await.unwrap_err();
-    assert!(matches!(error, CallError::NotSent { reason: NotSentReason::TooLong { .. }, .. }), "{error:?}");
+    assert!(matches!(error, CallError::NotSent { reason: NotSentReason::RequestTooLong { .. }, .. }), "{error:?}");
 }
 
 #[tokio::test]
@@ -100,10 +100,10 @@ async fn a_restarted_peer_is_found_again_by_the_next_call() {
     let info = server.info.clone();
     pool.call(1, &info, Bytes::from_static(b"one"), LONG_TIMEOUT).await.unwrap();
     server.kill().await;
-    let _server = Server::start_at(&info.rpc, Transport::Tls(ca.tls("alpha")), Some(CLUSTER)).await;
+    let _server = Server::start_at(&info.peer_address, Transport::Tls(ca.tls("alpha")), Some(CLUSTER)).await;
     // Possibly only this call detects the broken connection. Then the error reports that the request was sent and its response lost.
     while let Err(error) = pool.call(1, &info, Bytes::from_static(b"two"), LONG_TIMEOUT).await {
-        assert!(matches!(error, CallError::Lost { .. }), "{error:?}");
+        assert!(matches!(error, CallError::NoResponse { .. }), "{error:?}");
     }
 }
 
@@ -112,7 +112,7 @@ async fn a_node_that_moved_is_called_at_its_new_address() {
     let (ca, old, pool) = pair().await;
     pool.call(1, &old.info, Bytes::from_static(b"one"), LONG_TIMEOUT).await.unwrap();
     let new = Server::start(Transport::Tls(ca.tls("alpha"))).await;
-    pool.retain([(1, &new.info)]);
+    pool.update_members([(1, &new.info)]);
     pool.call(1, &new.info, Bytes::from_static(b"two"), LONG_TIMEOUT).await.unwrap();
     assert_eq!(new.handler.handshakes.load(Ordering::SeqCst), 1);
 }
@@ -123,12 +123,20 @@ async fn a_node_without_a_cluster_may_join_and_nothing_else() {
     let server = Server::start(Transport::Tls(ca.tls("alpha"))).await;
     let newcomer = LocalIdentity { cluster_id: None, node_id: 0, name: "gamma".to_owned(), epoch: 3 };
     let pool = connect_as(Transport::Tls(ca.tls("gamma")), newcomer);
-    let (peer, answered) = pool.join(&server.info.rpc, Bytes::from_static(b"let me in"), LONG_TIMEOUT).await.unwrap();
+    let (peer, answered) = pool
+        .send_join_request(&server.info.peer_address, Bytes::from_static(b"let me in"), LONG_TIMEOUT)
+        .await
+        .unwrap();
     assert_eq!((peer.node_id, peer.name.as_str(), peer.cluster_id), (1, "alpha", CLUSTER));
     assert_eq!(answered, echo_response("gamma", b"let me in"));
     let call = pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT).await;
     assert!(matches!(call, Err(CallError::NotSent { .. })));
-    pool.become_member(LocalIdentity { cluster_id: Some(CLUSTER), node_id: 3, name: "gamma".to_owned(), epoch: 3 });
+    pool.set_member_identity(LocalIdentity {
+        cluster_id: Some(CLUSTER),
+        node_id: 3,
+        name: "gamma".to_owned(),
+        epoch: 3,
+    });
     pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT).await.unwrap();
 }
 

@@ -4,7 +4,7 @@ use crate::fake::CLUSTER;
 use konsuld::clock::Clock;
 use konsuld::cluster::ca::{Ca, IssuePeriod, Subject, new_csr};
 use konsuld::peer::{LocalIdentity, Transport};
-use konsuld::tls::{Material, MemberId, Tls, TlsVersion};
+use konsuld::tls::{MemberId, Tls, TlsCredentials, TlsVersion};
 use std::time::Duration;
 
 pub(crate) const HOUR: Duration = Duration::from_secs(3600);
@@ -18,13 +18,13 @@ pub(crate) fn new_ca() -> Ca {
 }
 
 /// Issues a certificate that was made some time ago and is valid for an hour.
-pub(crate) fn issued(ca: &Ca, node_id: u64, name: &str, ago: Duration) -> Material {
+pub(crate) fn issued(ca: &Ca, node_id: u64, name: &str, ago: Duration) -> TlsCredentials {
     let (key, csr) = new_csr().unwrap();
     let subject =
         Subject { member: MemberId { cluster_id: CLUSTER, node_id }, name: name.to_owned(), hosts: Vec::new() };
     let issued_ms = now_ms() - u64::try_from(ago.as_millis()).unwrap();
     let certificate = ca.issue(&csr, &subject, IssuePeriod { now_ms: issued_ms, lifetime: HOUR }).unwrap();
-    Material {
+    TlsCredentials {
         chain: vec![certificate],
         key: key.into(),
         roots: vec![ca.certificate().clone()],
@@ -32,15 +32,15 @@ pub(crate) fn issued(ca: &Ca, node_id: u64, name: &str, ago: Duration) -> Materi
     }
 }
 
-pub(crate) fn material(ca: &Ca, node_id: u64, name: &str) -> Material {
+pub(crate) fn material(ca: &Ca, node_id: u64, name: &str) -> TlsCredentials {
     issued(ca, node_id, name, Duration::ZERO)
 }
 
-pub(crate) fn tls(material: &Material) -> Tls {
-    Tls::of(material, TlsVersion::V1_3).unwrap()
+pub(crate) fn tls(material: &TlsCredentials) -> Tls {
+    Tls::from_credentials(material, TlsVersion::V1_3).unwrap()
 }
 
-pub(crate) fn transport(material: &Material) -> Transport {
+pub(crate) fn transport(material: &TlsCredentials) -> Transport {
     Transport::Tls(tls(material))
 }
 

@@ -25,13 +25,13 @@ async fn a_newcomer_that_pinned_the_ca_is_answered_over_the_same_exporter() {
             exporter = Some(*bytes);
             b"let me in".to_vec()
         };
-        let enrolled = enrol(&server.info.rpc, &trust, request, LONG_TIMEOUT).await.unwrap();
+        let enrolled = enrol(&server.info.peer_address, &trust, request, LONG_TIMEOUT).await.unwrap();
         assert_eq!(enrolled.payload, echo_response("127.0.0.1", b"let me in"));
-        assert_eq!(Some(enrolled.exporter), exporter);
-        let shown = enrolled.server.unwrap();
+        assert_eq!(Some(enrolled.tls_exporter), exporter);
+        let shown = enrolled.server_identity.unwrap();
         let alpha = MemberId { cluster_id: [7; 16], node_id: 1 };
         assert_eq!((shown.name.as_str(), shown.member), ("alpha", Some(alpha)));
-        seen.push(enrolled.exporter);
+        seen.push(enrolled.tls_exporter);
     }
     let heard: Vec<[u8; 32]> =
         server.handler.enrolments.lock().unwrap().iter().map(|(exporter, _)| *exporter).collect();
@@ -50,8 +50,9 @@ async fn a_server_of_another_ca_than_the_pinned_one_receives_nothing() {
     let newcomer = Transport::Tls(Tls::without_certificate(TlsVersion::V1_3).unwrap());
     for transport in [transport(&material(&other, 1, "alpha")), transport(&beside), newcomer] {
         let server = Server::start(transport).await;
-        let error = enrol(&server.info.rpc, &JoinTrust::Pinned(ca.pin()), requested, LONG_TIMEOUT).await.unwrap_err();
-        assert!(matches!(error, EnrolError::Tls { .. }), "{error:?}");
+        let error =
+            enrol(&server.info.peer_address, &JoinTrust::Pinned(ca.pin()), requested, LONG_TIMEOUT).await.unwrap_err();
+        assert!(matches!(error, EnrolError::UntrustedServer { .. }), "{error:?}");
         assert!(server.handler.enrolments.lock().unwrap().is_empty());
     }
 }
@@ -68,7 +69,7 @@ async fn a_pin_of_the_old_ca_is_verified_through_the_bridge_certificate() {
     alpha.cross_signed = rotated.bridges();
     let server = Server::start(transport(&alpha)).await;
     for pin in [old.pin(), new.pin()] {
-        enrol(&server.info.rpc, &JoinTrust::Pinned(pin), |_| b"hi".to_vec(), LONG_TIMEOUT).await.unwrap();
+        enrol(&server.info.peer_address, &JoinTrust::Pinned(pin), |_| b"hi".to_vec(), LONG_TIMEOUT).await.unwrap();
     }
     // Members do not use the bridge, because they trust only the CAs in the cluster's record.
     let pool = connect_as(transport(&material(&old, 2, "beta")), member(2, "beta"));
@@ -80,15 +81,17 @@ async fn two_nodes_without_a_cluster_talk_about_joining_and_about_nothing_else()
     let newcomer = Tls::without_certificate(TlsVersion::V1_3).unwrap();
     let server = Server::start_at("127.0.0.1:0", Transport::Tls(newcomer.clone()), None).await;
     let enrolled =
-        enrol(&server.info.rpc, &JoinTrust::BootstrapSecret, |_| b"who forms?".to_vec(), LONG_TIMEOUT).await.unwrap();
-    assert_eq!((enrolled.payload, enrolled.server), (echo_response("127.0.0.1", b"who forms?"), None));
+        enrol(&server.info.peer_address, &JoinTrust::BootstrapSecret, |_| b"who forms?".to_vec(), LONG_TIMEOUT)
+            .await
+            .unwrap();
+    assert_eq!((enrolled.payload, enrolled.server_identity), (echo_response("127.0.0.1", b"who forms?"), None));
     let ca = new_ca();
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));
     assert!(pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT).await.is_err());
     assert_eq!(newcomer.name(), None);
-    newcomer.replace(&material(&ca, 1, "alpha")).unwrap();
+    newcomer.replace_credentials(&material(&ca, 1, "alpha")).unwrap();
     assert_eq!(newcomer.name().as_deref(), Some("alpha"), "it joined, on the port that was open all the time");
-    enrol(&server.info.rpc, &JoinTrust::Pinned(ca.pin()), |_| b"hi".to_vec(), LONG_TIMEOUT).await.unwrap();
+    enrol(&server.info.peer_address, &JoinTrust::Pinned(ca.pin()), |_| b"hi".to_vec(), LONG_TIMEOUT).await.unwrap();
 }
 
 /// Opens a connection without a client certificate.
@@ -158,8 +161,9 @@ async fn an_address_with_too_many_failures_is_dropped_before_any_computation_but
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     server.handler.blocked_addresses.lock().unwrap().push("127.0.0.1".parse().unwrap());
     let requested = |_: &[u8; 32]| -> Vec<u8> { panic!("TLS never stood") };
-    let error = enrol(&server.info.rpc, &JoinTrust::Pinned(ca.pin()), requested, LONG_TIMEOUT).await.unwrap_err();
-    assert!(matches!(error, EnrolError::Tls { .. }), "{error:?}");
+    let error =
+        enrol(&server.info.peer_address, &JoinTrust::Pinned(ca.pin()), requested, LONG_TIMEOUT).await.unwrap_err();
+    assert!(matches!(error, EnrolError::UntrustedServer { .. }), "{error:?}");
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));
     pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT).await.unwrap();
 }

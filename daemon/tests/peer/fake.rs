@@ -62,7 +62,7 @@ pub(crate) struct Handler {
 }
 
 impl PeerHandler for Handler {
-    fn local(&self) -> LocalIdentity {
+    fn local_identity(&self) -> LocalIdentity {
         self.handshakes.fetch_add(1, Ordering::SeqCst);
         self.local.clone()
     }
@@ -106,7 +106,12 @@ impl PeerHandler for Handler {
         self.dir.path().to_owned()
     }
 
-    async fn snapshot(&self, vote: Vote, meta: SnapshotMeta, file: SnapshotFile) -> Result<SnapshotResponse, String> {
+    async fn install_snapshot(
+        &self,
+        vote: Vote,
+        meta: SnapshotMeta,
+        file: SnapshotFile,
+    ) -> Result<SnapshotResponse, String> {
         if vote.leader_id.term == 0 {
             return Err("not wanted".to_owned());
         }
@@ -114,7 +119,7 @@ impl PeerHandler for Handler {
         Ok(SnapshotResponse { vote })
     }
 
-    async fn forward(&self, from: PeerIdentity, request: Bytes) -> Bytes {
+    async fn handle_member_request(&self, from: PeerIdentity, request: Bytes) -> Bytes {
         self.encryptions.lock().unwrap().push(from.encryption);
         if request.starts_with(b"barrier") {
             self.barrier.wait().await;
@@ -126,7 +131,7 @@ impl PeerHandler for Handler {
         echo_response(&from.name, &request)
     }
 
-    async fn join(&self, from: PeerIdentity, request: Bytes) -> Bytes {
+    async fn handle_join(&self, from: PeerIdentity, request: Bytes) -> Bytes {
         echo_response(&from.name, &request)
     }
 
@@ -147,7 +152,7 @@ impl PeerHandler for Handler {
         self.refusals.lock().unwrap().push(why.to_owned());
     }
 
-    async fn enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> Bytes {
+    async fn handle_enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> Bytes {
         let answered = echo_response(&from.ip().to_string(), &request);
         self.enrolments.lock().unwrap().push((exporter, request));
         answered
@@ -209,7 +214,7 @@ impl Server {
         let stop = CancellationToken::new();
         let serving = serve(listener, transport, Arc::clone(&handler), limits, PeerMetrics::default(), stop.clone());
         let task = tokio::spawn(serving);
-        let info = NodeInfo { name: "alpha".to_owned(), rpc: address.to_string(), http: String::new() };
+        let info = NodeInfo { name: "alpha".to_owned(), peer_address: address.to_string(), http_url: String::new() };
         Server { handler, address, stop, task, info, agents }
     }
 

@@ -18,9 +18,9 @@ fn each_unusable_file_is_named_with_its_own_error() {
 
     std::fs::write(ca.path("text.pem"), "no certificate").unwrap();
     let error = refused(TlsConfig { ca_file: ca.path("text.pem"), ..good.clone() });
-    assert!(matches!(error, TlsError::Empty { .. }) && error.to_string().contains("text.pem"), "{error}");
+    assert!(matches!(error, TlsError::MissingPemBlock { .. }) && error.to_string().contains("text.pem"), "{error}");
     let error = refused(TlsConfig { key_file: ca.path("text.pem"), ..good.clone() });
-    assert!(matches!(error, TlsError::Empty { block: "PRIVATE KEY", .. }), "{error}");
+    assert!(matches!(error, TlsError::MissingPemBlock { block: "PRIVATE KEY", .. }), "{error}");
 
     std::fs::write(ca.path("cut.pem"), "-----BEGIN CERTIFICATE-----\nAAAA").unwrap();
     let error = refused(TlsConfig { cert_file: ca.path("cut.pem"), ..good.clone() });
@@ -29,7 +29,7 @@ fn each_unusable_file_is_named_with_its_own_error() {
     let encrypted = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
     std::fs::write(ca.path("encrypted.key"), encrypted).unwrap();
     let error = refused(TlsConfig { key_file: ca.path("encrypted.key"), ..good.clone() });
-    assert!(matches!(error, TlsError::Encrypted { .. }) && error.to_string().contains("encrypted.key"), "{error}");
+    assert!(matches!(error, TlsError::EncryptedKey { .. }) && error.to_string().contains("encrypted.key"), "{error}");
 
     let error = refused(TlsConfig { key_file: ca.config("beta").key_file, ..good.clone() });
     assert!(matches!(error, TlsError::KeyMismatch { .. }) && error.to_string().contains("beta.key"), "{error}");
@@ -42,7 +42,7 @@ fn each_unusable_file_is_named_with_its_own_error() {
 
     for uris in [&[][..], &["konsul://node/"], &["https://node/a"], &["konsul://node/a", "konsul://node/b"]] {
         let error = refused(ca.issue("unnamed", &TestCa::params(uris)));
-        assert!(matches!(error, TlsError::NoName { .. }), "{uris:?}: {error}");
+        assert!(matches!(error, TlsError::NoNodeName { .. }), "{uris:?}: {error}");
     }
 }
 
@@ -74,7 +74,7 @@ fn no_certificate_of_concatenated_files_is_lost() {
         let ca_file = ca.path("joined.pem");
         std::fs::write(&ca_file, format!("{}{joint}{second}", first.trim_end())).unwrap();
         let tls = Tls::open(TlsConfig { ca_file, ..good.clone() }).unwrap();
-        assert_eq!(tls.material().unwrap().roots.len(), 2, "{joint:?}");
+        assert_eq!(tls.credentials().unwrap().roots.len(), 2, "{joint:?}");
     }
 }
 
@@ -122,7 +122,7 @@ async fn renewed_files_are_used_after_a_reload_and_bad_ones_are_not() {
     let cert_file = ca.path("alpha.pem");
     std::fs::write(&cert_file, "damaged").unwrap();
     let reload = || tls.stage(tls.files().unwrap()).map(|fresh| tls.activate(fresh));
-    assert!(matches!(reload(), Err(TlsError::Empty { .. })));
+    assert!(matches!(reload(), Err(TlsError::MissingPemBlock { .. })));
     let call = |name: &'static str, id| {
         let pool = connect_as(
             Transport::Tls(ca.tls(name)),
@@ -135,7 +135,7 @@ async fn renewed_files_are_used_after_a_reload_and_bad_ones_are_not() {
     // These files belong to another node, so peers would reject this one.
     ca.issue("alpha", &TestCa::params(&["konsul://node/omega"]));
     let error = reload().unwrap_err();
-    assert!(matches!(error, TlsError::OtherNode { .. }) && error.to_string().contains("omega"), "{error}");
+    assert!(matches!(error, TlsError::WrongNodeName { .. }) && error.to_string().contains("omega"), "{error}");
     assert_eq!(tls.name().as_deref(), Some("alpha"));
     ca.issue("alpha", &TestCa::params(&["konsul://node/alpha"]));
     let before = tls.own_cert();

@@ -15,7 +15,7 @@ async fn a_permissive_node_serves_both_and_prefers_encryption() {
     let ca = new_ca();
     let (alpha, beta) = (tls(&material(&ca, 1, "alpha")), tls(&material(&ca, 2, "beta")));
     let off = || Transport::Plain;
-    let permissive = [Transport::Permissive(alpha.clone()), Transport::Permissive(beta.clone())];
+    let permissive = [Transport::OptionalTls(alpha.clone()), Transport::OptionalTls(beta.clone())];
     let required = [Transport::Tls(alpha), Transport::Tls(beta)];
     // (server, client, encryption of the connection): every pair that occurs in a rolling restart from off to required.
     let table = [
@@ -44,7 +44,7 @@ async fn a_node_that_requires_encryption_takes_nothing_else_from_a_permissive_on
     let (ca, other) = (new_ca(), new_ca());
     let server = Server::start(Transport::Tls(tls(&material(&ca, 1, "alpha")))).await;
     // A rejected certificate must not lead to an unencrypted connection, because that would hide the problem.
-    let stranger = Transport::Permissive(tls(&material(&other, 2, "beta")));
+    let stranger = Transport::OptionalTls(tls(&material(&other, 2, "beta")));
     let pool = connect_as(stranger, member(2, "beta"));
     let error = refusal(&pool, &server.info, 1).await;
     assert!(matches!(*error, ConnectError::Tls { .. }), "{error:?}");

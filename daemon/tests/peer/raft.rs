@@ -5,8 +5,8 @@ use crate::fake::{CLUSTER, HELD_TERM, Server, client_identity, connect_as, pair,
 use bytes::Bytes;
 use konsuld::peer::{PeerClient, Pool, Transport};
 use konsuld::raft_types::{
-    AppendEntriesRequest, AppendEntriesResponse, CommittedLeaderId, Entry, EntryPayload, LogId, Membership, Proposal,
-    SnapshotMeta, StoredMembership, TransferLeaderError, TransferLeaderRequest, TypeConfig, VoteRequest,
+    AppendEntriesRequest, AppendEntriesResponse, CommittedLeaderId, EncodedCommand, Entry, EntryPayload, LogId,
+    Membership, SnapshotMeta, StoredMembership, TransferLeaderError, TransferLeaderRequest, TypeConfig, VoteRequest,
 };
 use konsuld::storage::SnapshotFile;
 use openraft::alias::SnapshotOf;
@@ -30,7 +30,7 @@ fn append(term: u64, entries: Vec<Entry>) -> AppendEntriesRequest {
 }
 
 fn entry(index: u64, bytes: usize) -> Entry {
-    let payload = EntryPayload::Normal(Proposal(Bytes::from(vec![7; bytes])));
+    let payload = EntryPayload::Normal(EncodedCommand(Bytes::from(vec![7; bytes])));
     Entry { log_id: log_id(index), payload }
 }
 
@@ -115,7 +115,7 @@ async fn a_restarted_node_is_reached_without_an_error_in_between() {
     let (ca, server, pool) = pair().await;
     let mut client = client(&pool, &server).await;
     client.append_entries(append(1, Vec::new()), option()).await.unwrap();
-    let address = server.info.rpc.clone();
+    let address = server.info.peer_address.clone();
     server.kill().await;
     let _server = Server::start_at(&address, Transport::Tls(ca.tls("alpha")), Some(CLUSTER)).await;
     client.append_entries(append(1, Vec::new()), option()).await.unwrap();
@@ -151,7 +151,7 @@ fn snapshot(ca: &TestCa, bytes: usize) -> (Vec<u8>, SnapshotOf<TypeConfig, Snaps
         last_log_id: Some(log_id(9)),
         last_membership: StoredMembership::new(Some(log_id(2)), Membership::default()),
     };
-    (content, SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotFile { path, len, sha256, continues: None } })
+    (content, SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotFile { path, len, sha256, index_jump_from: None } })
 }
 
 fn never() -> std::future::Pending<ReplicationClosed> {

@@ -31,7 +31,7 @@ pub(crate) async fn refusal(pool: &Pool, info: &NodeInfo, node_id: u64) -> Arc<C
 /// Returns the reason that the server sent.
 pub(crate) fn code(error: &ConnectError) -> RefusedCode {
     match error {
-        ConnectError::Handshake { source: HandshakeError::Refused { code, text }, .. } => {
+        ConnectError::Handshake { source: HandshakeError::RefusedByPeer { code, text }, .. } => {
             assert!(!text.is_empty());
             *code
         }
@@ -62,20 +62,20 @@ async fn a_node_of_another_ca_is_refused() {
 async fn a_node_of_another_cluster_is_refused() {
     let (ca, server, _) = pair().await;
     let pool = connect_as(Transport::Tls(ca.tls("beta")), identity(Some([8; 16]), 2, "beta"));
-    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::Cluster);
-    let join = pool.join(&server.info.rpc, Bytes::new(), LONG_TIMEOUT).await;
+    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::WrongCluster);
+    let join = pool.send_join_request(&server.info.peer_address, Bytes::new(), LONG_TIMEOUT).await;
     assert!(matches!(join, Err(CallError::NotSent { .. })), "a member of another cluster cannot join either");
 }
 
 #[tokio::test]
 async fn a_call_meant_for_another_node_is_refused() {
     let (_ca, server, pool) = pair().await;
-    assert_eq!(code(&*refusal(&pool, &server.info, 5).await), RefusedCode::NodeId);
+    assert_eq!(code(&*refusal(&pool, &server.info, 5).await), RefusedCode::WrongNodeId);
     let info = NodeInfo { name: "gamma".to_owned(), ..server.info.clone() };
     let error = refusal(&pool, &info, 1).await;
     let ours = matches!(
         &*error,
-        ConnectError::Handshake { source: HandshakeError::RefusedLocally { code: RefusedCode::Name, .. }, .. }
+        ConnectError::Handshake { source: HandshakeError::RefusedLocally { code: RefusedCode::WrongName, .. }, .. }
     );
     assert!(ours, "{error:?}");
 }
@@ -84,7 +84,7 @@ async fn a_call_meant_for_another_node_is_refused() {
 async fn a_node_with_the_certificate_of_another_is_refused() {
     let (ca, server, _) = pair().await;
     let pool = connect_as(Transport::Tls(ca.tls("beta")), identity(Some(CLUSTER), 2, "gamma"));
-    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::Name);
+    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::WrongName);
 }
 
 #[tokio::test]
@@ -92,7 +92,7 @@ async fn a_node_whose_id_belongs_to_another_name_without_a_proof_of_the_id_is_re
     let (ca, server, _) = pair().await;
     server.handler.known_nodes.lock().unwrap().insert(2, NodeIdStatus::Member { name: "gamma".to_owned() });
     let pool = connect_as(Transport::Tls(ca.tls("beta")), client_identity());
-    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::Name);
+    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::WrongName);
 }
 
 #[tokio::test]
@@ -100,9 +100,9 @@ async fn a_node_that_dials_itself_is_refused() {
     let (ca, server, pool) = pair().await;
     assert!(matches!(*refusal(&pool, &server.info, 2).await, ConnectError::SelfConnect { node_id: 2 }));
     let pool = connect_as(Transport::Tls(ca.tls("alpha")), identity(None, 0, "alpha"));
-    match pool.join(&server.info.rpc, Bytes::new(), LONG_TIMEOUT).await {
+    match pool.send_join_request(&server.info.peer_address, Bytes::new(), LONG_TIMEOUT).await {
         Err(CallError::NotSent { reason: NotSentReason::Connect(error), .. }) => {
-            assert_eq!(code(&error), RefusedCode::Yourself);
+            assert_eq!(code(&error), RefusedCode::SameIdentity);
         }
         other => panic!("{other:?}"),
     }
@@ -113,7 +113,7 @@ async fn a_node_without_a_cluster_refuses_every_member() {
     let ca = TestCa::new();
     let server = Server::start_at("127.0.0.1:0", Transport::Tls(ca.tls("alpha")), None).await;
     let pool = connect_as(Transport::Tls(ca.tls("beta")), client_identity());
-    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::NotMember);
+    assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::ServerNotMember);
 }
 
 #[tokio::test]
@@ -132,7 +132,7 @@ pub(crate) async fn connect_raw(
 ) -> io::Result<TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca.path("ca.pem")).unwrap()).unwrap();
-    let provider = konsuld::tls::provider();
+    let provider = konsuld::tls::crypto_provider();
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions).unwrap();
     let builder = builder.with_root_certificates(roots);
     let config = match name {

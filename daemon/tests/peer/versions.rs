@@ -67,8 +67,8 @@ async fn versions_below_the_minimum_are_refused_and_the_minimum_is_taken() {
     ];
     for (min_version, minor, taken) in table {
         for permissive in [false, true] {
-            let tls = Tls::of(&own, min_version).unwrap();
-            let transport = if permissive { Transport::Permissive(tls) } else { Transport::Tls(tls) };
+            let tls = Tls::from_credentials(&own, min_version).unwrap();
+            let transport = if permissive { Transport::OptionalTls(tls) } else { Transport::Tls(tls) };
             let server = Server::start(transport).await;
             let answered = response_type(&server, minor).await;
             let what = format!("minimum {min_version:?}, permissive {permissive}, client 3.{minor}: {answered:?}");

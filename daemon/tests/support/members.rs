@@ -46,7 +46,8 @@ pub(crate) fn call(tls: Tls, name: &str, id: u64, to: &Node) -> Result<Bytes, Ca
     let status = to.status().unwrap();
     let cluster_id = Some(*uuid::Uuid::parse_str(&status.cluster_id).unwrap().as_bytes());
     let local = LocalIdentity { cluster_id, node_id: id, name: name.to_owned(), epoch: 0 };
-    let info = NodeInfo { name: to.name.clone(), rpc: format!("{}:8300", to.http.ip()), http: String::new() };
+    let info =
+        NodeInfo { name: to.name.clone(), peer_address: format!("{}:8300", to.http.ip()), http_url: String::new() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let pool = Pool::new(Transport::Tls(tls), local, PeerMetrics::default(), &Handle::current());

@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use chrono::{NaiveDate, NaiveDateTime};
 use konsul_api::{
     archive::{ArchiveInfo, SegmentInfo},
-    epoch::recoveries,
+    epoch::recovery_count,
 };
 use nix::unistd::geteuid;
 use serde::Serialize;
@@ -241,7 +241,8 @@ pub(crate) fn parse_and_sort(destination: &Location, files: Vec<(String, u64)>) 
     }
     let until = last_times(&archives, &segments);
     // Of two take-overs, the one that has continued longer is the newer one.
-    let rank = |cluster: &str, epoch: u32| (recoveries(epoch), until.get(&(cluster.to_owned(), epoch)).copied(), epoch);
+    let rank =
+        |cluster: &str, epoch: u32| (recovery_count(epoch), until.get(&(cluster.to_owned(), epoch)).copied(), epoch);
     // Sorted by log index, because the clocks of the hosts that made the archives may differ.
     archives.sort_by_cached_key(|it| {
         (it.cluster_id.clone(), Reverse((rank(&it.cluster_id, it.epoch), it.index, it.created.clone())))

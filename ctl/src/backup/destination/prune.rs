@@ -6,7 +6,7 @@ use super::{
     retention::RetentionPolicy,
 };
 use crate::{file, output::Output};
-use konsul_api::epoch::recoveries;
+use konsul_api::epoch::recovery_count;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -73,7 +73,7 @@ fn group_by_history(archives: Vec<StoredArchive>) -> Vec<Vec<StoredArchive>> {
     let mut groups: BTreeMap<(String, Option<u32>), Vec<StoredArchive>> = BTreeMap::new();
     for archive in archives {
         let (cluster, epoch) = (archive.cluster_id.clone(), archive.epoch);
-        let newest = *newest_epochs.entry((cluster.clone(), recoveries(epoch))).or_insert(epoch);
+        let newest = *newest_epochs.entry((cluster.clone(), recovery_count(epoch))).or_insert(epoch);
         groups.entry((cluster, (epoch != newest).then_some(epoch))).or_default().push(archive);
     }
     groups.into_values().collect()

@@ -17,7 +17,7 @@ use crate::{
 };
 use hyper::header::HeaderValue;
 use konsul_api::acl::{
-    Administration as Who, Authorization, BootstrapResponse, Link, Mode, ModeRequest, ModeResponse, Token,
+    AdminAccess as Who, BootstrapResponse, Mode, ModeRequest, ModeResponse, PermissionCheck, PolicyOrRoleLink, Token,
 };
 use serde_json::json;
 
@@ -217,7 +217,7 @@ async fn enable(args: &Enable, context: &Context) -> anyhow::Result<Exit> {
 
 /// Creates the first token. If access control is off, the same step sets it to watch, so that no other client can get the token.
 async fn bootstrap_token(now: Mode, context: &Context) -> anyhow::Result<BootstrapResponse> {
-    let mode = (now == Mode::Off).then(|| Mode::Watch.word());
+    let mode = (now == Mode::Off).then(|| Mode::Watch.as_str());
     let path = Path::new("/v1/acl/bootstrap").with_some("mode", mode);
     Ok(context.client.json(&ApiRequest::put(path)).await?)
 }
@@ -229,7 +229,7 @@ async fn grant_anonymous(anonymous: Anonymous, client: &Client) -> anyhow::Resul
         let policy = json!({ "Name": ANONYMOUS_POLICY, "Rules": ANONYMOUS_RULES,
             "Description": "For clients without a token: DNS, HAProxy, Prometheus" });
         policy::create_if_missing(&policy, client).await?;
-        links.push(Link { name: ANONYMOUS_POLICY.to_owned(), ..Link::default() });
+        links.push(PolicyOrRoleLink { name: ANONYMOUS_POLICY.to_owned(), ..PolicyOrRoleLink::default() });
     }
     let token = json!({ "Description": "Anonymous Token", "Policies": links });
     let request = ApiRequest::put(format!("/v1/acl/token/{ANONYMOUS_TOKEN_ID}")).json(&token)?;
@@ -278,14 +278,14 @@ impl Permission {
 
 async fn can(permission: &Permission, context: &Context) -> anyhow::Result<Exit> {
     let (resource, access) = permission.parts()?;
-    let prompt = Authorization {
+    let prompt = PermissionCheck {
         resource: resource.to_owned(),
         access: access.to_owned(),
         segment: permission.name.clone(),
         allow: false,
     };
     let request = ApiRequest::post("/v1/internal/acl/authorize").json(&[prompt])?;
-    let responses: Vec<Authorization> = context.client.json(&request).await?;
+    let responses: Vec<PermissionCheck> = context.client.json(&request).await?;
     let is_allowed = responses.first().is_some_and(|response| response.allow);
     context.output.result(&responses, || yes_no(is_allowed).to_owned())?;
     Ok(if is_allowed { Exit::Done } else { Exit::Failed })

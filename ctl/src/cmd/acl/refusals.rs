@@ -9,7 +9,7 @@ use crate::{
     exit::{Exit, ExitError},
     output,
 };
-use konsul_api::{acl::Refusal, headers};
+use konsul_api::{acl::PermissionDenial, headers};
 use serde_json::json;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,8 +34,8 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
     let response = context.client.send_ok(&ApiRequest::get("/v1/acl/refusals")).await?;
     let forgotten: u64 = response.header(headers::DROPPED_REFUSALS).and_then(|count| count.parse().ok()).unwrap_or(0);
     let unreached = response.header(headers::UNREACHED_SERVERS).map(str::to_owned);
-    let since = response.header(headers::RECORDED_SINCE).map(str::to_owned);
-    let refusals: Vec<Refusal> = response.json().await?;
+    let since = response.header(headers::REFUSALS_RECORDED_SINCE).map(str::to_owned);
+    let refusals: Vec<PermissionDenial> = response.json().await?;
     if forgotten > 0 {
         let text = format!(
             "{forgotten} more refusals are not in this list: grant the missing permissions, and run this command again"
@@ -74,7 +74,7 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
     Ok(Exit::Done)
 }
 
-fn print_policies(refusals: &[Refusal], context: &Context) -> anyhow::Result<Exit> {
+fn print_policies(refusals: &[PermissionDenial], context: &Context) -> anyhow::Result<Exit> {
     let policies = policies(refusals);
     if policies.len() > 1 {
         let count = policies.len();
@@ -86,15 +86,16 @@ fn print_policies(refusals: &[Refusal], context: &Context) -> anyhow::Result<Exi
     })
 }
 
-fn table(refusals: &[Refusal], nothing: &str) -> String {
+fn table(refusals: &[PermissionDenial], nothing: &str) -> String {
     if refusals.is_empty() {
         return nothing.to_owned();
     }
-    let row = |refusal: &Refusal| output::row(&[&client(refusal), &refusal.missing, &refusal.times, &refusal.last]);
+    let row =
+        |refusal: &PermissionDenial| output::row(&[&client(refusal), &refusal.missing, &refusal.times, &refusal.last]);
     output::table(&["CLIENT", "LACKS", "TIMES", "LAST"], refusals.iter().map(row))
 }
 
-fn client(refusal: &Refusal) -> String {
+fn client(refusal: &PermissionDenial) -> String {
     let token = match refusal.accessor.as_str() {
         "" => "unknown token",
         ANONYMOUS_TOKEN_ID => "no token",
@@ -104,7 +105,7 @@ fn client(refusal: &Refusal) -> String {
 }
 
 /// Returns the rules that each client lacks. A rule covers the prefix of a key, because applications create new keys.
-fn policies(refusals: &[Refusal]) -> BTreeMap<String, String> {
+fn policies(refusals: &[PermissionDenial]) -> BTreeMap<String, String> {
     let mut rules: BTreeMap<String, BTreeMap<(String, String), BTreeSet<&str>>> = BTreeMap::new();
     // A refusal without a resource was caused by an unknown token, and no rule would help.
     for refusal in refusals.iter().filter(|refusal| !refusal.resource.is_empty()) {
@@ -138,7 +139,7 @@ mod tests {
 
     #[test]
     fn refusals_become_the_rules_that_would_allow_them() {
-        let refusal = |resource: &str, name: &str, prefix, access: &str| Refusal {
+        let refusal = |resource: &str, name: &str, prefix, access: &str| PermissionDenial {
             accessor: ANONYMOUS_TOKEN_ID.to_owned(),
             from: "10.0.0.7".to_owned(),
             missing: String::new(),

@@ -9,7 +9,7 @@ use crate::{
     file, output,
     path::Path,
 };
-use konsul_api::acl::{Link, ServiceIdentity, Token};
+use konsul_api::acl::{PolicyOrRoleLink, ServiceIdentity, Token};
 use serde_json::json;
 use std::time::Duration;
 
@@ -118,8 +118,9 @@ async fn create(args: &Create, context: &Context) -> anyhow::Result<Exit> {
         policies.push(name);
     }
     let secret = args.secret_file.as_deref().map(file::read_text).transpose()?.unwrap_or_default();
-    let links =
-        |names: Vec<String>| -> Vec<Link> { names.into_iter().map(|name| Link { name, ..Link::default() }).collect() };
+    let links = |names: Vec<String>| -> Vec<PolicyOrRoleLink> {
+        names.into_iter().map(|name| PolicyOrRoleLink { name, ..PolicyOrRoleLink::default() }).collect()
+    };
     let services = args.service.iter().map(|name| ServiceIdentity { service_name: name.clone(), ..Default::default() });
     let body = json!({
         "SecretID": secret.trim(),

@@ -161,7 +161,7 @@ fn print(response: &ApiResponse<'_>, state: &str, what: &str, context: &Context)
 }
 
 fn is_pending(response: &ApiResponse<'_>) -> bool {
-    response.header(headers::PENDING).is_some()
+    response.header(headers::CHANGE_PENDING).is_some()
 }
 
 async fn run_deregister(id: &str, context: &Context) -> anyhow::Result<Exit> {

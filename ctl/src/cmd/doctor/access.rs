@@ -4,7 +4,7 @@ use super::finding::{Finding, ok, problem, unknown, warning};
 use super::settings::Settings;
 use crate::{client::ApiRequest, context::Context, server::Server};
 use hyper::header::HeaderValue;
-use konsul_api::acl::{Administration, Mode, ModeResponse, Refusal};
+use konsul_api::acl::{AdminAccess, Mode, ModeResponse, PermissionDenial};
 use konsul_api::join_token::{JoinTokenInfo, JoinTokenState};
 use std::net::SocketAddr;
 
@@ -15,7 +15,7 @@ pub(super) async fn check(settings: &Settings, is_agent: bool, context: &Context
     let now: ModeResponse = context.client.get("/v1/acl/mode").await.ok()?;
     if now.mode == Mode::Off {
         // Clients of an agent always need a token to administer the cluster.
-        let administration = if is_agent { Administration::Hosts } else { now.administration };
+        let administration = if is_agent { AdminAccess::Hosts } else { now.administration };
         return Some(disabled_finding(settings, administration));
     }
     let in_clear_text = settings.listen_addresses().into_iter().find(|(key, address)| {
@@ -23,16 +23,16 @@ pub(super) async fn check(settings: &Settings, is_agent: bool, context: &Context
         *key == "http.listen" && is_for_others
     });
     if let Some((_, address)) = in_clear_text {
-        let found = format!("{}: clients can send their tokens in clear text to {address}", now.mode.word());
+        let found = format!("{}: clients can send their tokens in clear text to {address}", now.mode.as_str());
         let remedy = "set https.listen for Prometheus and other remote clients, and http.listen to 127.0.0.1:8500";
         return Some(warning(CHECK, found, remedy));
     }
     // The refusals that an agent could read are those of the servers.
     if now.mode == Mode::On || is_agent {
-        return Some(ok(CHECK, now.mode.word()));
+        return Some(ok(CHECK, now.mode.as_str()));
     }
     // Without the permission to read refusals, the finding shows at least the mode.
-    let refusals: Vec<Refusal> = context.client.get("/v1/acl/refusals").await.unwrap_or_default();
+    let refusals: Vec<PermissionDenial> = context.client.get("/v1/acl/refusals").await.unwrap_or_default();
     Some(if refusals.is_empty() {
         ok(CHECK, "watched: the servers that answer would have refused no request")
     } else {
@@ -71,10 +71,10 @@ pub(super) async fn default_token(settings: &Settings, context: &Context) -> Opt
 }
 
 /// Describes the effect of disabled access control: which clients can do what.
-fn disabled_finding(settings: &Settings, administration: Administration) -> Finding {
+fn disabled_finding(settings: &Settings, administration: AdminAccess) -> Finding {
     const ENABLE_HINT: &str =
         "sudo konsulctl acl enable --watch shows what clients need before sudo konsulctl acl enable";
-    let everyone = administration == Administration::Everyone;
+    let everyone = administration == AdminAccess::Everyone;
     let what = if everyone { "administers the cluster" } else { "reads and writes keys and services" };
     let is_for_others = |(key, address): &(&str, SocketAddr)| match *key {
         "http.listen" => !address.ip().is_loopback(),
@@ -151,7 +151,7 @@ mod tests {
             ("[https]\nlisten = [\"0.0.0.0:8501\"]", Verdict::Warning),
             ("[https]\nlisten = [\"0.0.0.0:8501\"]\nclient_ca_file = \"ca.pem\"", Verdict::Ok),
         ] {
-            let found = disabled_finding(&Settings::parse(config), Administration::Hosts);
+            let found = disabled_finding(&Settings::parse(config), AdminAccess::Hosts);
             assert_eq!(found.verdict, verdict, "{config}: {}", found.found);
         }
     }

@@ -18,7 +18,7 @@ use crate::{
     output,
 };
 use konsul_api::{
-    archive::{BackupKind, BackupStatus},
+    archive::{BackupOperation, BackupStatus},
     cluster::ClusterStatus,
     time::rfc3339,
 };
@@ -104,7 +104,7 @@ fn check_reports(conf: &BackupConf, reported: &BackupStatus, node: &str) -> Opti
             RESTART_REMEDY,
         ));
     }
-    let failure = reported.failure(BackupKind::Verified)?;
+    let failure = reported.failure(BackupOperation::Verified)?;
     Some(warning(
         CHECK,
         format!("it is unknown what can be restored: the weekly test on {} has failed", failure.node),

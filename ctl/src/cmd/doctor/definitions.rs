@@ -2,7 +2,7 @@
 
 use super::finding::{Finding, problem};
 use crate::{context::Context, path::Path};
-use konsul_api::catalog::{Check, DEFINITIONS_CHECK};
+use konsul_api::catalog::{Check, DEFINITION_ERRORS_CHECK_ID};
 use konsul_api::problems::Problems;
 use std::collections::BTreeMap;
 
@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 pub(super) async fn check(context: &Context, failures: Option<&mut Problems>) -> Option<Finding> {
     // Other findings report a node that does not answer, and a user without the permission.
     let checks: BTreeMap<String, Check> = context.client.get(Path::new("/v1/agent/checks")).await.ok()?;
-    let Check { node, output, notes, .. } = checks.get(DEFINITIONS_CHECK)?;
+    let Check { node, output, notes, .. } = checks.get(DEFINITION_ERRORS_CHECK_ID)?;
     if let Some(failures) = failures {
-        let id = format!("{DEFINITIONS_CHECK}/{node}");
+        let id = format!("{DEFINITION_ERRORS_CHECK_ID}/{node}");
         failures.problems.retain(|problem| !problem.id.eq_ignore_ascii_case(&id));
     }
     Some(problem("service definitions", output, notes))

@@ -1,7 +1,7 @@
 //! `konsulctl tenant`: issuers of signed tokens.
 
 use crate::{client::ApiRequest, context::Context, duration, exit::Exit, output, path::Path};
-use konsul_api::identity::{DeleteResponse, KeyStage, RotationRequest, Tenant, TenantRequest};
+use konsul_api::identity::{DeleteResponse, KeyRotationRequest, KeyStage, Tenant, TenantRequest};
 use std::time::Duration;
 
 /// `konsulctl tenant …`.
@@ -108,7 +108,7 @@ pub(crate) async fn run(tenants: Tenants, context: &Context) -> anyhow::Result<E
         }
         Tenants::Rotate { name, compromised } => {
             let at = Path::below("/v1/identity/rotate/", &name);
-            context.show(&ApiRequest::post(at).json(&RotationRequest { compromised })?, describe).await?;
+            context.show(&ApiRequest::post(at).json(&KeyRotationRequest { compromised })?, describe).await?;
             if compromised {
                 context.output.note(
                     "Applications with the old keys in their cache refuse new tokens and accept those that a thief \

@@ -22,7 +22,7 @@ use crate::{
 use anyhow::{Context as _, bail};
 use konsul_api::{
     audit::{AuditRow, DeletedPrefixes},
-    history::{ChangeKind, History, KeyChange, OldValue, WriterKind},
+    history::{AuthorKind, ChangeKind, History, KeyChange, OldValue},
     kv::KvEntry,
     number::to_u64,
     time::{millis, rfc3339},
@@ -133,7 +133,7 @@ fn describe(change: &KeyChange) -> String {
 fn explain_no_old_value(undo: &Undo, now: Option<&KvEntry>, change: &KeyChange) -> String {
     let key = &undo.key;
     if change.kind != ChangeKind::Created {
-        let is_restore = change.writer.kind == WriterKind::Restore;
+        let is_restore = change.writer.kind == AuthorKind::Restore;
         let advice = if is_restore { "; `konsulctl snapshot rollback` undoes the restore" } else { "" };
         return format!("the value of {key} before {} was not kept{advice}", describe(change));
     }

@@ -29,7 +29,7 @@ use crate::{
     exit::Exit,
     journal,
 };
-use konsul_api::archive::BackupKind;
+use konsul_api::archive::BackupOperation;
 use options::IdentityArgs;
 use show::fields;
 
@@ -168,11 +168,11 @@ pub(crate) enum Snapshot {
 
 impl Snapshot {
     /// Returns the job, if a service runs this command.
-    fn job(&self) -> Option<BackupKind> {
+    fn job(&self) -> Option<BackupOperation> {
         match self {
-            Self::Save(_) | Self::Backup(_) | Self::Prune(_) => Some(BackupKind::Saved),
-            Self::Verify(_) => Some(BackupKind::Verified),
-            Self::Follow(_) => Some(BackupKind::Log),
+            Self::Save(_) | Self::Backup(_) | Self::Prune(_) => Some(BackupOperation::Saved),
+            Self::Verify(_) => Some(BackupOperation::Verified),
+            Self::Follow(_) => Some(BackupOperation::Log),
             Self::Report(report) => Some(report.job),
             _ => None,
         }
@@ -181,7 +181,7 @@ impl Snapshot {
 
 pub(crate) async fn run(snapshot: Snapshot, context: &Context) -> anyhow::Result<Exit> {
     if let Some(job) = snapshot.job() {
-        journal::connect(job.word());
+        journal::connect(job.as_str());
     }
     match snapshot {
         Snapshot::Save(save) => Box::pin(save::run(save, context)).await,

@@ -13,7 +13,7 @@ use crate::{
     exit::{Exit, usage},
     output,
 };
-use konsul_api::archive::BackupKind;
+use konsul_api::archive::BackupOperation;
 
 /// `konsulctl snapshot prune`.
 #[derive(Debug, clap::Args)]
@@ -37,7 +37,7 @@ pub(super) async fn run(prune: &Prune, context: &Context) -> anyhow::Result<Exit
     }
     if prune.scheduled
         && prune.destination.is_shared()
-        && let Some(why) = scheduled_node::skip_reason(BackupKind::Saved, &prune.destination, context).await?
+        && let Some(why) = scheduled_node::skip_reason(BackupOperation::Saved, &prune.destination, context).await?
     {
         return show::skipped(&why, context);
     }

@@ -14,7 +14,8 @@ use crate::{
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use konsul_api::{
     archive::{
-        BackupDestination, BackupFailure, BackupKind, BackupSettings, BackupStatus, CompletedBackup, RestorablePeriod,
+        BackupDestination, BackupFailure, BackupOperation, BackupSettings, BackupStatus, CompletedBackup,
+        RestorablePeriod,
     },
     cluster::ClusterStatus,
 };
@@ -23,8 +24,8 @@ use konsul_api::{
 #[derive(Debug, clap::Args)]
 pub(crate) struct Report {
     /// The job: the daily backup (saved), the weekly test (verified), the archived log, or the settings
-    #[arg(value_parser = PossibleValuesParser::new(BackupKind::ALL.map(BackupKind::word)).try_map(parse_kind))]
-    pub(crate) job: BackupKind,
+    #[arg(value_parser = PossibleValuesParser::new(BackupOperation::ALL.map(BackupOperation::as_str)).try_map(parse_kind))]
+    pub(crate) job: BackupOperation,
     /// End the problem of this job on this host, for example because the job was switched off
     #[arg(long, required_unless_present = "service_result", conflicts_with = "service_result")]
     resolved: bool,
@@ -33,15 +34,15 @@ pub(crate) struct Report {
     service_result: Option<String>,
 }
 
-fn parse_kind(word: String) -> Result<BackupKind, String> {
-    BackupKind::ALL.into_iter().find(|kind| kind.word() == word).ok_or(word)
+fn parse_kind(word: String) -> Result<BackupOperation, String> {
+    BackupOperation::ALL.into_iter().find(|kind| kind.as_str() == word).ok_or(word)
 }
 
 pub(super) async fn run(report: &Report, context: &Context) -> anyhow::Result<Exit> {
     match report.service_result.as_deref() {
         None => {
             resolve(report.job, context).await?;
-            if report.job == BackupKind::Log {
+            if report.job == BackupOperation::Log {
                 let switched_off =
                     BackupSettings { log: Some(BackupDestination::default()), ..BackupSettings::default() };
                 host_settings::report(switched_off, context).await?;
@@ -55,7 +56,7 @@ pub(super) async fn run(report: &Report, context: &Context) -> anyhow::Result<Ex
 }
 
 /// Reports a job that had no chance to do so itself: its options are wrong, it was killed, or it did not start.
-async fn report_unit_failure(kind: BackupKind, result: &str, context: &Context) -> anyhow::Result<()> {
+async fn report_unit_failure(kind: BackupOperation, result: &str, context: &Context) -> anyhow::Result<()> {
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
     let is_known = |failure: &BackupFailure| failure.kind == kind && failure.node == status.node.name;
     if status.leader.is_none() || cluster_status(context).await?.failures.iter().any(is_known) {
@@ -94,7 +95,7 @@ fn describe(status: &BackupStatus) -> String {
     }
     rows.push(("Saved", describe_last_run(status.saved.as_ref())));
     rows.push(("Verified", describe_last_run(status.verified.as_ref())));
-    let restorable = match (status.failure(BackupKind::Verified), &status.restorable) {
+    let restorable = match (status.failure(BackupOperation::Verified), &status.restorable) {
         (Some(_), _) => "unknown, because the weekly test has failed".to_owned(),
         (None, Some(period)) => format!("{}, at the last weekly test", describe_period(period)),
         (None, None) => "unknown until the weekly test has read the destination back".to_owned(),
@@ -102,10 +103,10 @@ fn describe(status: &BackupStatus) -> String {
     rows.push(("Restorable", restorable));
     for BackupFailure { kind, node, since, cause } in &status.failures {
         let job = match kind {
-            BackupKind::Saved => "the backup",
-            BackupKind::Verified => "the weekly test",
-            BackupKind::Log => "archiving the log",
-            BackupKind::Settings => "reading the settings",
+            BackupOperation::Saved => "the backup",
+            BackupOperation::Verified => "the weekly test",
+            BackupOperation::Log => "archiving the log",
+            BackupOperation::Settings => "reading the settings",
         };
         rows.push(("Failed", format!("{job} on {node}, since {}: {cause}", output::with_age(since, now_ms()))));
     }

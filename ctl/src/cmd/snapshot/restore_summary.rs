@@ -69,7 +69,7 @@ fn describe_acl_change(done: &RestoreResponse, was: &str) -> Option<String> {
             "This cluster keeps its own access control. Tokens of the archive that are not valid here: {tokens}"
         ));
     }
-    let mode = done.access_control?.word();
+    let mode = done.access_control?.as_str();
     let revived =
         revoked_tokens_warning(done.tokens, &done.archive.created).map(|text| format!("\n{text}")).unwrap_or_default();
     Some(format!("Access control {was} restored from the archive: {mode}, with its policies and tokens{revived}"))

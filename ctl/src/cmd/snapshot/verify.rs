@@ -18,7 +18,7 @@ use crate::{
     context::Context,
     exit::Exit,
 };
-use konsul_api::archive::{BackupKind, VerifyResponse};
+use konsul_api::archive::{BackupOperation, VerifyResponse};
 use std::path::PathBuf;
 
 /// `konsulctl snapshot verify`.
@@ -84,8 +84,12 @@ async fn run_weekly_test(verify: &VerifyOptions, destination: &Location, context
         }),
         Err(error) => {
             if verify.report {
-                report::send_failure(BackupKind::Verified, (!destination.is_extra_copy()).then_some(&error), context)
-                    .await;
+                report::send_failure(
+                    BackupOperation::Verified,
+                    (!destination.is_extra_copy()).then_some(&error),
+                    context,
+                )
+                .await;
             }
             Err(error)
         }

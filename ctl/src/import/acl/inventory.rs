@@ -12,7 +12,7 @@ use crate::{
     json::{elements, text},
 };
 use hyper::{StatusCode, header::HeaderValue};
-use konsul_api::acl::{Authorization, ModeResponse};
+use konsul_api::acl::{ModeResponse, PermissionCheck};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -194,7 +194,7 @@ async fn refuse_weak_token(source: &Client) -> anyhow::Result<()> {
     let needed = json!([{ "Resource": "acl", "Access": "write" }]);
     let request = ApiRequest::post("/v1/internal/acl/authorize").json(&needed)?;
     // Old versions of Consul lack this route. Each token whose secret they hide is then named.
-    let decisions: Vec<Authorization> = source.send_accepting(&request, StatusCode::NOT_FOUND).await?.list().await?;
+    let decisions: Vec<PermissionCheck> = source.send_accepting(&request, StatusCode::NOT_FOUND).await?.list().await?;
     if decisions.iter().any(|decision| !decision.allow) {
         return Err(unmet(
             "the token in --token-file may not read all tokens with their secrets; nothing was changed. Use a \

@@ -5,7 +5,7 @@ use crate::{
     json::text,
     path::Path,
 };
-use konsul_api::catalog::IMPORTED_FROM;
+use konsul_api::catalog::IMPORTED_FROM_META_KEY;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +41,7 @@ pub(super) async fn nodes(catalog: &Client) -> anyhow::Result<Nodes> {
 
 /// Returns whether this host or service was imported from the address `mark`.
 pub(super) fn is_imported(row: &Value, mark: &str) -> bool {
-    row["Meta"][IMPORTED_FROM] == mark
+    row["Meta"][IMPORTED_FROM_META_KEY] == mark
 }
 
 /// Returns the end of the notes of an imported check. Checks have no metadata.
@@ -106,7 +106,7 @@ impl Host {
         };
         let marked = |row: &Value| {
             let mut meta = row["Meta"].as_object().cloned().unwrap_or_default();
-            meta.extend(mark.map(|mark| (IMPORTED_FROM.to_owned(), mark.into())));
+            meta.extend(mark.map(|mark| (IMPORTED_FROM_META_KEY.to_owned(), mark.into())));
             meta
         };
         let address = text(&self.node, "Address");

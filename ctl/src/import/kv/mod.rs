@@ -120,7 +120,7 @@ impl<R: Read> Entries<R> {
         if n > 0 {
             self.objects.push(&decoder.push(&self.chunk[..n])?);
         } else if let Some(decoder) = self.decoder.take() {
-            self.objects.push(&decoder.end()?);
+            self.objects.push(&decoder.finish()?);
         }
         Ok(true)
     }

@@ -10,7 +10,7 @@ use super::{
     stored::AgentData,
 };
 use crate::hcl::{self, Fields, Value, scalar};
-use konsul_api::migration::Definitions;
+use konsul_api::migration::HostDefinitions;
 use std::collections::{BTreeMap, BTreeSet};
 
 const CRITICAL: &str = "critical";
@@ -28,7 +28,7 @@ pub(crate) struct InitialStatus {
 }
 
 struct Builder<'k> {
-    konsul: &'k Definitions,
+    konsul: &'k HostDefinitions,
     statuses: BTreeMap<&'k str, &'k str>,
     /// The ids of the checks in Consul's files.
     ids_in_files: BTreeSet<String>,
@@ -47,7 +47,7 @@ fn blocks_mut<'m>(fields: &'m mut Fields, name: &str) -> Vec<&'m mut Fields> {
 }
 
 impl InitialStatus {
-    pub(crate) fn derive(documents: &[Document], stored: &AgentData, konsul: &Definitions) -> anyhow::Result<Self> {
+    pub(crate) fn derive(documents: &[Document], stored: &AgentData, konsul: &HostDefinitions) -> anyhow::Result<Self> {
         let statuses = konsul.checks.iter().map(|row| (row.check.id.as_str(), row.check.status.as_str())).collect();
         let mut builder = Builder { konsul, statuses, ids_in_files: BTreeSet::new(), result: Self::default() };
         let mut services: BTreeSet<&str> = stored.services.keys().map(String::as_str).chain([""]).collect();

@@ -130,7 +130,8 @@ pub(crate) fn job_fields(job: &Value) -> BTreeMap<String, Value> {
     let mut fields = BTreeMap::new();
     for (name, value) in job.as_object().into_iter().flatten() {
         let nanos = value.as_u64().filter(|nanos| *nanos > 0 && DURATION_FIELDS.contains(&name.as_str()));
-        let value = nanos.map_or_else(|| value.clone(), |nanos| duration::text(Duration::from_nanos(nanos)).into());
+        let value =
+            nanos.map_or_else(|| value.clone(), |nanos| duration::format_like_go(Duration::from_nanos(nanos)).into());
         let is_omitted = match name.as_str() {
             "Method" if value == "GET" => true,
             "OutputMaxSize" if value == 4096 => true,

@@ -14,7 +14,7 @@ use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use hyper::StatusCode;
 use konsul_api::{
-    kv::{KvEntry, NOTIFICATIONS},
+    kv::{KvEntry, NOTIFICATIONS_KEY},
     number::to_u64,
     session::{Session, SessionCreated},
     txn::{KvOp, TxnOp},
@@ -182,7 +182,7 @@ pub(super) async fn copy_to_consul(konsul: &Client, consul: &Client) -> anyhow::
     let existing = entries(consul).await?.into_iter().map(|entry| (entry.key.clone(), entry));
     let mut existing: BTreeMap<String, KvEntry> = existing.collect();
     let (mut held, mut losses, mut ops) = (Vec::new(), Vec::new(), Vec::new());
-    for entry in entries(konsul).await?.into_iter().filter(|entry| entry.key != NOTIFICATIONS) {
+    for entry in entries(konsul).await?.into_iter().filter(|entry| entry.key != NOTIFICATIONS_KEY) {
         if !entry.key_bytes.is_empty() {
             losses.push(format!("key {}: its name is not UTF-8", shortened(&entry.key)));
             continue;

@@ -20,7 +20,7 @@ use crate::{
 };
 use anyhow::ensure;
 use konsul_api::{
-    acl::{Administration, Mode, ModeRequest, ModeResponse},
+    acl::{AdminAccess, Mode, ModeRequest, ModeResponse},
     cluster::ClusterStatus,
 };
 use std::time::Duration;
@@ -118,7 +118,7 @@ impl ClusterCopy for ToKonsul<'_> {
 /// Without access control, Consul lets each client save snapshots and reload. Backup jobs and deployments depend on that.
 async fn allow_anonymous_admin(konsul: &Client) -> anyhow::Result<()> {
     if konsul.get::<ModeResponse>("/v1/acl/mode").await?.mode == Mode::Off {
-        let wanted = ModeRequest { mode: Mode::Off, administration: Some(Administration::Everyone), key_list: None };
+        let wanted = ModeRequest { mode: Mode::Off, administration: Some(AdminAccess::Everyone), key_list: None };
         konsul.json::<ModeResponse>(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?;
     }
     Ok(())

@@ -4,18 +4,18 @@ use super::{crashes, damage, readers, thin_volume};
 use crate::mutant::{self, Mutant};
 
 /// Histories that are tried before a fault counts as unnoticed.
-const HISTORIES: u64 = 2_000;
+const RUNS_PER_MUTANT_MAX: u64 = 2_000;
 
-fn is_noticed(fault: Mutant) -> bool {
+fn is_detected_by_tests(fault: Mutant) -> bool {
     match fault {
-        Mutant::AcksBeforeFlush | Mutant::TrustsCache | Mutant::NameNotDurable => {
-            (0..HISTORIES).any(|seed| crashes::crash(seed, true).is_err())
+        Mutant::AcksBeforeFlush | Mutant::TrustsPageCache | Mutant::SegmentNameNotDurable => {
+            (0..RUNS_PER_MUTANT_MAX).any(|seed| crashes::run_crash_scenario(seed, true).is_err())
         }
         Mutant::StopsAtInvalidBatch => damage::damage_shortens_the_log(),
         Mutant::ChecksumWithoutPosition => !damage::ignores_forged_batch(),
-        Mutant::RecyclesHeldSegment => !readers::read_during_a_purge(),
-        Mutant::SkipsFilling | Mutant::TrustsFilling => {
-            (0..HISTORIES).any(|seed| thin_volume::fill_device(seed).is_err())
+        Mutant::RecyclesHeldSegment => !readers::read_survives_purge(),
+        Mutant::SkipsBlockPrefill | Mutant::SkipsPrefillReadBack => {
+            (0..RUNS_PER_MUTANT_MAX).any(|seed| thin_volume::run_full_device_scenario(seed).is_err())
         }
     }
 }
@@ -24,7 +24,7 @@ fn is_noticed(fault: Mutant) -> bool {
 fn every_mutant_is_detected() {
     for fault in Mutant::ALL {
         mutant::inject(Some(fault));
-        let noticed = is_noticed(fault);
+        let noticed = is_detected_by_tests(fault);
         mutant::inject(None);
         assert!(noticed, "{fault:?} went unnoticed");
     }

@@ -1,20 +1,20 @@
 //! Readers while segments are purged, reused and truncated.
 
 use super::disk::SimulatedDisk;
-use super::history::History;
+use super::history::RandomWorkload;
 use crate::{Batch, OpenedLog, Options, Position};
 use std::ops::ControlFlow;
 
 /// Begins to read, and has everything purged and the segments used again before it goes on; whether it read what was there.
-pub(super) fn read_during_a_purge() -> bool {
+pub(super) fn read_survives_purge() -> bool {
     // A segment is longer than what is read at a time, so that the file is read again after the purge. The entries fill the
     // first one, and begin the second.
-    let options = Options { segment_bytes: 512 << 10, recycled_max: 2 };
+    let options = Options { segment_bytes: 512 << 10, recyclable_segments_max: 2 };
     let OpenedLog { mut log, reader, mut preparer, .. } =
         OpenedLog::open(SimulatedDisk::new(6), options, 1, |_| {}).unwrap();
     let mut batch = Batch::new();
     for index in 0..510 {
-        batch.entry(index, |out| out.extend_from_slice(&[1; 1000]));
+        batch.append_entry(index, |out| out.extend_from_slice(&[1; 1000]));
         log.write(&mut batch).unwrap();
     }
     let mut right = true;
@@ -24,9 +24,9 @@ pub(super) fn read_during_a_purge() -> bool {
             batch.purge(&Position { index: 509, id: Vec::new() });
             log.write(&mut batch).unwrap();
             for index in 510..2100 {
-                batch.entry(index, |out| out.extend_from_slice(&[2; 1000]));
+                batch.append_entry(index, |out| out.extend_from_slice(&[2; 1000]));
                 log.write(&mut batch).unwrap();
-                preparer.finish().unwrap();
+                preparer.run_until_idle().unwrap();
             }
         }
         right &= body == vec![1; 1000];
@@ -37,29 +37,29 @@ pub(super) fn read_during_a_purge() -> bool {
 
 #[test]
 fn a_segment_that_is_read_is_not_used_again() {
-    assert!(read_during_a_purge());
+    assert!(read_survives_purge());
 }
 
 #[test]
 fn entries_written_after_a_truncation_are_read_instead_of_those_before() {
-    let mut history = History::new(7);
-    let mut running = history.open().unwrap();
+    let mut history = RandomWorkload::new(7);
+    let mut running = history.open_log().unwrap();
     for _ in 0..400 {
-        history.step(&mut running).unwrap();
-        assert_eq!(History::read_back(&running).unwrap(), history.acknowledged);
+        history.write_random_batch(&mut running).unwrap();
+        assert_eq!(RandomWorkload::read_back(&running).unwrap(), history.acknowledged);
     }
 }
 
 #[test]
 fn the_first_entry_within_a_number_of_bytes_is_found() {
-    let mut history = History::new(8);
-    let mut running = history.open().unwrap();
+    let mut history = RandomWorkload::new(8);
+    let mut running = history.open_log().unwrap();
     let mut batch = Batch::new();
     for index in 0..100 {
-        batch.entry(index, |out| out.extend_from_slice(&[1; 1000]));
+        batch.append_entry(index, |out| out.extend_from_slice(&[1; 1000]));
         running.log.write(&mut batch).unwrap();
     }
-    let first = |bytes| running.log.first_within(bytes);
+    let first = |bytes| running.log.first_index_within_bytes(bytes);
     assert_eq!((first(u64::MAX), first(0)), (0, 100));
     // A reader's mark is set every 16 KiB, so the response is at most that much lower than what was asked for.
     let half = first(50 * 1016);

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 /// Addresses with a bucket of their own. While so many ask, large networks have one in common.
-const ADDRESSES_MAX: usize = 65_536;
+const TRACKED_ADDRESSES_MAX: usize = 65_536;
 /// Requests between two checks of how many there are.
 const REQUESTS_PER_SWEEP: u32 = 1024;
 
@@ -37,15 +37,15 @@ pub struct RateLimit {
 
 /// The requests that are counted together.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Source {
+enum BucketKey {
     Address(IpAddr),
     /// A host that has proved its name.
     Host(Arc<str>),
 }
 
 struct Buckets {
-    limiter: RateLimiter<Source, DashMapStateStore<Source>, MonotonicClock>,
-    until_sweep: AtomicU32,
+    limiter: RateLimiter<BucketKey, DashMapStateStore<BucketKey>, MonotonicClock>,
+    requests_until_sweep: AtomicU32,
     is_full: AtomicBool,
 }
 
@@ -60,7 +60,7 @@ impl RateLimit {
         let quota = Quota::with_period(config.per / config.times.max(1)).filter(|_| config.times > 0);
         let buckets = quota.map(|quota| Buckets {
             limiter: RateLimiter::new(quota.allow_burst(config.burst), DashMapStateStore::default(), MonotonicClock),
-            until_sweep: AtomicU32::new(REQUESTS_PER_SWEEP),
+            requests_until_sweep: AtomicU32::new(REQUESTS_PER_SWEEP),
             is_full: AtomicBool::new(false),
         });
         RateLimit { config, buckets }
@@ -77,7 +77,7 @@ impl RateLimit {
 
     /// Counts a request of a host that has proved its name. Several such hosts may have one address.
     pub fn check_host(&self, name: &Arc<str>, from: IpAddr) -> Result<(), Duration> {
-        self.buckets_for(from).map_or(Ok(()), |buckets| buckets.check(Source::Host(name.clone())))
+        self.buckets_for(from).map_or(Ok(()), |buckets| buckets.check(BucketKey::Host(name.clone())))
     }
 
     /// Returns the buckets, unless this address has no limit.
@@ -88,25 +88,25 @@ impl RateLimit {
 }
 
 impl Buckets {
-    fn source(&self, from: IpAddr) -> Source {
-        Source::Address(if self.is_full.load(Ordering::Relaxed) { coarse_prefix(from) } else { client_prefix(from) })
+    fn source(&self, from: IpAddr) -> BucketKey {
+        BucketKey::Address(if self.is_full.load(Ordering::Relaxed) { coarse_prefix(from) } else { client_prefix(from) })
     }
 
-    fn check(&self, source: Source) -> Result<(), Duration> {
+    fn check(&self, source: BucketKey) -> Result<(), Duration> {
         // It wraps only during a look, and then one more look follows.
-        if self.until_sweep.fetch_sub(1, Ordering::Relaxed) == 1 {
+        if self.requests_until_sweep.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.sweep();
         }
         self.limiter.check_key(&source).map_err(|until| until.wait_time_from(MonotonicClock.now()))
     }
 
     fn sweep(&self) {
-        if self.limiter.len() >= ADDRESSES_MAX {
+        if self.limiter.len() >= TRACKED_ADDRESSES_MAX {
             // Those whose bucket is full again are as good as new.
             self.limiter.retain_recent();
         }
-        self.is_full.store(self.limiter.len() >= ADDRESSES_MAX, Ordering::Relaxed);
-        self.until_sweep.store(REQUESTS_PER_SWEEP, Ordering::Relaxed);
+        self.is_full.store(self.limiter.len() >= TRACKED_ADDRESSES_MAX, Ordering::Relaxed);
+        self.requests_until_sweep.store(REQUESTS_PER_SWEEP, Ordering::Relaxed);
     }
 }
 
@@ -130,31 +130,31 @@ fn coarse_prefix(address: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    fn rate(times: u32, burst: u32, exempt: &[&str]) -> RateLimit {
+    fn rate_limit(times: u32, burst: u32, exempt: &[&str]) -> RateLimit {
         let (per, burst) = (Duration::from_secs(3600), NonZeroU32::new(burst).unwrap());
         let exempt = exempt.iter().map(|network| network.parse().unwrap()).collect();
         RateLimit::new(RateConfig { times, per, burst, exempt })
     }
 
-    fn v4(n: u32) -> IpAddr {
+    fn ipv4_address(n: u32) -> IpAddr {
         IpAddr::V4(Ipv4Addr::from_bits(n))
     }
 
     #[test]
     fn each_address_has_its_own_bucket_and_learns_how_long_to_wait() {
-        let rate = rate(60, 3, &[]);
-        let requested: Vec<_> = (0..5).map(|_| rate.check(v4(1))).collect();
+        let rate = rate_limit(60, 3, &[]);
+        let requested: Vec<_> = (0..5).map(|_| rate.check(ipv4_address(1))).collect();
         assert_eq!(requested[..3], [Ok(()); 3]);
         for refused in &requested[3..] {
             let wait = refused.unwrap_err();
             assert!(wait > Duration::from_secs(55) && wait <= Duration::from_secs(60), "one a minute: {wait:?}");
         }
-        assert_eq!(rate.check(v4(2)), Ok(()));
+        assert_eq!(rate.check(ipv4_address(2)), Ok(()));
     }
 
     #[test]
     fn hosts_behind_one_address_are_counted_separately() {
-        let rate = rate(1, 2, &["10.0.0.0/8"]);
+        let rate = rate_limit(1, 2, &["10.0.0.0/8"]);
         let ask = |name: &str, from: &str| rate.check_host(&name.into(), from.parse().unwrap()).is_ok();
         assert_eq!([(); 3].map(|()| ask("web1", "192.0.2.1")), [true, true, false]);
         assert!(ask("web2", "192.0.2.1") && rate.check("192.0.2.1".parse().unwrap()).is_ok());
@@ -163,29 +163,32 @@ mod tests {
 
     #[test]
     fn exempt_addresses_are_never_refused_and_without_a_limit_none_is() {
-        let some = rate(1, 1, &["10.0.0.0/8", "::1/128"]);
+        let some = rate_limit(1, 1, &["10.0.0.0/8", "::1/128"]);
         for from in ["10.1.2.3", "::ffff:10.1.2.3", "::1"] {
             assert!((0..100).all(|_| some.check(from.parse().unwrap()).is_ok()), "{from}");
         }
-        assert!(some.check(v4(1)).is_ok() && some.check(v4(1)).is_err());
-        let off = rate(0, 1, &[]);
-        assert!((0..100).all(|_| off.check(v4(1)).is_ok()));
+        assert!(some.check(ipv4_address(1)).is_ok() && some.check(ipv4_address(1)).is_err());
+        let off = rate_limit(0, 1, &[]);
+        assert!((0..100).all(|_| off.check(ipv4_address(1)).is_ok()));
     }
 
     #[test]
     fn addresses_of_one_ipv6_prefix_share_a_bucket() {
-        let rate = rate(1, 1, &[]);
+        let rate = rate_limit(1, 1, &[]);
         let ask = |from: &str| rate.check(from.parse().unwrap()).is_ok();
         assert!(ask("2001:db8:0:1::1") && !ask("2001:db8:0:1:ffff::2") && ask("2001:db8:0:2::1"));
     }
 
     #[test]
     fn the_number_of_remembered_addresses_is_bounded() {
-        let rate = rate(1, 1, &[]);
-        let allowed = (0..200_000u32).filter(|n| rate.check(v4(n.wrapping_mul(0x9e37_79b9))).is_ok()).count();
-        assert!(allowed >= ADDRESSES_MAX, "{allowed}");
+        let rate = rate_limit(1, 1, &[]);
+        let allowed = (0..200_000u32).filter(|n| rate.check(ipv4_address(n.wrapping_mul(0x9e37_79b9))).is_ok()).count();
+        assert!(allowed >= TRACKED_ADDRESSES_MAX, "{allowed}");
         let remembered = rate.buckets.as_ref().unwrap().limiter.len();
         let look = usize::try_from(REQUESTS_PER_SWEEP).unwrap();
-        assert!(remembered >= ADDRESSES_MAX && remembered <= ADDRESSES_MAX + look + 512, "{remembered}");
+        assert!(
+            remembered >= TRACKED_ADDRESSES_MAX && remembered <= TRACKED_ADDRESSES_MAX + look + 512,
+            "{remembered}"
+        );
     }
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 pub struct ClientSlots<K> {
     total_max: usize,
     per_client_max: usize,
-    taken: Mutex<HashMap<K, usize>>,
+    taken_by_client: Mutex<HashMap<K, usize>>,
 }
 
 /// One taken slot, which becomes free on drop.
@@ -21,14 +21,14 @@ pub struct ClientSlot<K: Eq + Hash> {
 
 impl<K> ClientSlots<K> {
     pub fn new(total_max: usize, per_client_max: usize) -> Arc<ClientSlots<K>> {
-        Arc::new(ClientSlots { total_max, per_client_max, taken: Mutex::default() })
+        Arc::new(ClientSlots { total_max, per_client_max, taken_by_client: Mutex::default() })
     }
 }
 
 impl<K: Eq + Hash + Clone> ClientSlots<K> {
     /// Returns `None` if the client has as many slots as it may have, or if all are taken.
     pub fn try_acquire(self: &Arc<ClientSlots<K>>, client: K) -> Option<ClientSlot<K>> {
-        let mut taken = lock(&self.taken);
+        let mut taken = lock(&self.taken_by_client);
         let all: usize = taken.values().sum();
         let own = taken.get(&client).copied().unwrap_or(0);
         if all >= self.total_max || own >= self.per_client_max {
@@ -41,7 +41,7 @@ impl<K: Eq + Hash + Clone> ClientSlots<K> {
 
 impl<K: Eq + Hash> Drop for ClientSlot<K> {
     fn drop(&mut self) {
-        let mut taken = lock(&self.slots.taken);
+        let mut taken = lock(&self.slots.taken_by_client);
         if let Some(own) = taken.get_mut(&self.client) {
             *own -= 1;
             if *own == 0 {
@@ -71,6 +71,6 @@ mod tests {
         first.pop();
         assert!(slots.try_acquire(3).is_some());
         drop((first, second));
-        assert!(lock(&slots.taken).is_empty());
+        assert!(lock(&slots.taken_by_client).is_empty());
     }
 }

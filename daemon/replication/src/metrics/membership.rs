@@ -1,17 +1,17 @@
 //! Metrics of the cluster version, of join tokens, and of duplicate members.
 
-use super::{Gauge, metric};
+use super::{Gauge, register_new};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
 /// The cluster version, and the tokens that admit nodes.
 #[derive(Debug, Clone)]
 pub struct MembershipMetrics {
-    pub version: Gauge,
+    pub cluster_version: Gauge,
     /// The newest version that this binary understands.
-    pub supported_version: Gauge,
+    pub supported_version_max: Gauge,
     /// Tokens that still admit nodes.
-    pub join_tokens: Gauge,
+    pub valid_join_tokens: Gauge,
 }
 
 impl MembershipMetrics {
@@ -19,15 +19,15 @@ impl MembershipMetrics {
     #[rustfmt::skip]
     pub fn new(registry: &mut Registry) -> MembershipMetrics {
         MembershipMetrics {
-            version: metric(registry, "cluster_version", "Cluster version that this node has applied; below konsul_program_cluster_version on all nodes, an upgrade is not finalized"),
-            supported_version: metric(registry, "program_cluster_version", "Newest cluster version that this binary supports; above konsul_cluster_version on all nodes, run konsulctl upgrade finalize"),
-            join_tokens: metric(registry, "join_tokens", "Tokens that can still be used to join; revoke those that are not needed"),
+            cluster_version: register_new(registry, "cluster_version", "Cluster version that this node has applied; below konsul_program_cluster_version on all nodes, an upgrade is not finalized"),
+            supported_version_max: register_new(registry, "program_cluster_version", "Newest cluster version that this binary supports; above konsul_cluster_version on all nodes, run konsulctl upgrade finalize"),
+            valid_join_tokens: register_new(registry, "join_tokens", "Tokens that can still be used to join; revoke those that are not needed"),
         }
     }
 }
 
 /// Registers the counter of processes that were rejected because another one has their identity.
-pub fn duplicate_processes(registry: &mut Registry) -> Counter {
+pub fn duplicate_process_counter(registry: &mut Registry) -> Counter {
     let help = "Processes that this node rejected because another one with the same identity runs; a rise means that the disk of a member was copied and both run";
-    metric(registry, "duplicate_processes", help)
+    register_new(registry, "duplicate_processes", help)
 }

@@ -31,7 +31,7 @@ mod sessions;
 mod storage;
 
 pub use log::LogMetrics;
-pub use membership::{MembershipMetrics, duplicate_processes};
+pub use membership::{MembershipMetrics, duplicate_process_counter};
 pub use peer::{GaugeGuard, PeerMetrics, PurposeLabel};
 pub use raft::{
     AppliedCounters, CommitLatency, Election, PeerLabel, PeerProgress, ProposalFailure, RaftMetrics, ReadCounters,
@@ -55,10 +55,10 @@ pub type Gauge = IntGauge<u64, AtomicU64>;
 /// A duration in seconds.
 pub type SecondsGauge = IntGauge<f64, AtomicU64>;
 /// A histogram per set of labels.
-pub type Histograms<L> = Family<L, Histogram, fn() -> Histogram>;
+pub type HistogramFamily<L> = Family<L, Histogram, fn() -> Histogram>;
 
 /// From 50 ms to five minutes: a snapshot.
-const SNAPSHOT_SECONDS: [f64; 12] = [0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0];
+const SNAPSHOT_BUCKETS_SECONDS: [f64; 12] = [0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0];
 
 /// The label of a series, with its value.
 pub type OneLabel = [(&'static str, &'static str); 1];
@@ -80,7 +80,7 @@ pub struct ReplicationMetrics {
 #[derive(Debug, Clone)]
 pub struct PeerGauges<V> {
     family: Family<PeerLabel, IntGauge<V, AtomicU64>>,
-    exported: Arc<Mutex<BTreeSet<u64>>>,
+    exported_peer_ids: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl<V: Copy> PeerGauges<V>
@@ -92,12 +92,12 @@ where
     where
         Family<PeerLabel, IntGauge<V, AtomicU64>>: Metric,
     {
-        PeerGauges { family: metric(registry, name, help), exported: Arc::default() }
+        PeerGauges { family: register_new(registry, name, help), exported_peer_ids: Arc::default() }
     }
 
     /// Shows these and forgets all others.
     pub fn set_all(&self, values: &BTreeMap<u64, V>) {
-        let mut shown = lock(&self.exported);
+        let mut shown = lock(&self.exported_peer_ids);
         for peer in shown.iter().filter(|peer| !values.contains_key(peer)) {
             self.family.remove(&PeerLabel { peer: *peer });
         }
@@ -109,13 +109,13 @@ where
 }
 
 /// Creates and registers a metric. The help explains what a rise means.
-pub fn metric<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
-    registered(registry, M::default(), name, help)
+pub fn register_new<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+    register_given(registry, M::default(), name, help)
 }
 
 /// Creates and registers a metric with a series for each of these values of a label. They exist from the start: a series that appears with
 /// its first event has no zero before it, and `rate` misses that event.
-pub fn series<M: Default>(
+pub fn register_family<M: Default>(
     registry: &mut Registry,
     name: &str,
     help: &str,
@@ -125,37 +125,37 @@ pub fn series<M: Default>(
 where
     Family<OneLabel, M>: Metric,
 {
-    let family: Family<OneLabel, M> = metric(registry, name, help);
+    let family: Family<OneLabel, M> = register_new(registry, name, help);
     values.into_iter().for_each(|value| drop(family.get_or_create(&[(label, value)])));
     family
 }
 
 /// Registers a metric that needs parameters.
-pub fn registered<M: Metric + Clone>(registry: &mut Registry, metric: M, name: &str, help: &str) -> M {
+pub fn register_given<M: Metric + Clone>(registry: &mut Registry, metric: M, name: &str, help: &str) -> M {
     registry.register(name, help, metric.clone());
     metric
 }
 
 /// From 0.25 ms to 4 s.
-fn latency_ms() -> Histogram {
+fn latency_ms_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.25, 2.0, 15))
 }
 
 /// From 0.1 ms to 6.6 s: a disk flush.
-fn flush_seconds() -> Histogram {
+fn flush_seconds_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.000_1, 2.0, 17))
 }
 
 /// From 0.25 ms to 2 s: there and back between two nodes.
-fn rtt_seconds() -> Histogram {
+fn rtt_seconds_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.000_25, 2.0, 14))
 }
 
 /// From 1 to 512: commands or entries that are written together.
-fn group_sizes() -> Histogram {
+fn group_size_histogram() -> Histogram {
     Histogram::new(exponential_buckets(1.0, 2.0, 10))
 }
 
-fn snapshot_seconds() -> Histogram {
-    Histogram::new(SNAPSHOT_SECONDS)
+fn snapshot_seconds_histogram() -> Histogram {
+    Histogram::new(SNAPSHOT_BUCKETS_SECONDS)
 }

@@ -1,6 +1,9 @@
 //! Metrics of raft: the leader, the indexes, and how long a write takes.
 
-use super::{Gauge, OneLabel, PeerGauges, SecondsGauge, group_sizes, latency_ms, metric, registered, series};
+use super::{
+    Gauge, OneLabel, PeerGauges, SecondsGauge, group_size_histogram, latency_ms_histogram, register_family,
+    register_given, register_new,
+};
 use konsul_state::Command;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::{counter::Counter, family::Family, histogram::Histogram};
@@ -25,7 +28,7 @@ pub struct RaftMetrics {
     /// Comparisons, made by this node as the leader, in which states differed.
     pub state_digest_mismatch: Counter,
     /// Comparisons, made by this node as the leader, in which a majority of the voters held the same state.
-    pub states_compared: Counter,
+    pub agreed_comparisons: Counter,
     /// Between two comparisons; 0: only when asked.
     pub compare_interval_seconds: SecondsGauge,
     /// Log index of the newest digest that this node took of its state.
@@ -35,14 +38,14 @@ pub struct RaftMetrics {
     /// Milliseconds from proposal to applied.
     pub apply_latency_ms: Histogram,
     /// Observed by the leader.
-    pub commits: CommitLatency,
-    pub fsm_pending: Gauge,
+    pub commit_latency: CommitLatency,
+    pub unapplied_entries: Gauge,
     pub progress_wait_seconds: SecondsGauge,
     pub inflight_bytes: Gauge,
     /// Commands that shared one log entry.
-    pub group_commands: Histogram,
+    pub commands_per_group: Histogram,
     /// Commands proposed by this node and applied.
-    pub applied: AppliedCounters,
+    pub applied_commands: AppliedCounters,
     /// Reads that asked for the consistency gate.
     pub reads: ReadCounters,
     role: Family<OneLabel, Gauge>,
@@ -94,9 +97,9 @@ pub struct PeerLabel {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerProgress {
     /// Its node id.
-    pub peer: u64,
+    pub node_id: u64,
     /// Entries that it is behind.
-    pub lag: Option<u64>,
+    pub lag_entries: Option<u64>,
     /// How long ago the leader's log ended where this one's ends.
     pub lag_time: Option<Duration>,
     /// Since it last answered.
@@ -136,13 +139,13 @@ label! {
 }
 
 impl AppliedCounters {
-    fn of(family: &Family<OneLabel, Counter>) -> AppliedCounters {
+    fn from_family(family: &Family<OneLabel, Counter>) -> AppliedCounters {
         let counter = |command| family.get_or_create_owned(&[("type", command)]);
         AppliedCounters(Command::LABELS.concat().into_iter().map(|label| (label, counter(label))).collect())
     }
 
     /// Counts a command of this type.
-    pub fn count(&self, label: &'static str) {
+    pub fn count_command(&self, label: &'static str) {
         if let Some((_, counter)) = self.0.iter().find(|(known, _)| *known == label) {
             counter.inc();
         }
@@ -150,7 +153,7 @@ impl AppliedCounters {
 }
 
 impl ReadCounters {
-    fn of(family: &Family<OneLabel, Counter>) -> ReadCounters {
+    fn from_family(family: &Family<OneLabel, Counter>) -> ReadCounters {
         let counter = |consistency| family.get_or_create_owned(&[("consistency", consistency)]);
         ReadCounters { stale: counter("stale"), leader: counter("leader"), strong: counter("strong") }
     }
@@ -160,41 +163,41 @@ impl RaftMetrics {
     /// Creates and registers the metrics.
     #[rustfmt::skip]
     pub fn new(registry: &mut Registry) -> RaftMetrics {
-        let is_leader: Gauge = metric(registry, "raft_is_leader", "1 on the leader; a sum other than 1 over the cluster means no leader, or an old one that has not noticed yet");
+        let is_leader: Gauge = register_new(registry, "raft_is_leader", "1 on the leader; a sum other than 1 over the cluster means no leader, or an old one that has not noticed yet");
         let raft = RaftMetrics {
-            role: metric(registry, "raft_role", "1 for the current role; a node that stays a candidate cannot reach a majority"),
-            term: metric(registry, "raft_term", "Current term; a steady rise means elections"),
-            voters: metric(registry, "raft_voters", "Voting members"),
-            members: metric(registry, "raft_members", "Members, learners included"),
-            leader_changes: metric(registry, "raft_leader_changes", "Changes of leader seen by this node; a rise means failed nodes or slow disks or network"),
-            elections: series(registry, "raft_elections", "Elections that this node started, by outcome; a rise of lost means that it reaches no majority", "outcome", Election::ALL.map(Election::word)),
-            has_quorum: metric(registry, "raft_has_quorum", "1 while a majority acknowledged the leader within a lease; 0 means no writes"),
-            state_digest_mismatch: metric(registry, "raft_state_digest_mismatch", "Comparisons by this node, as the leader, in which the members' states differed; any rise means that data is damaged on one of them"),
-            states_compared: metric(registry, "raft_states_compared", "Comparisons by this node, as the leader, in which a majority had the same state; if it rises on no node, damaged data stays unnoticed"),
-            compare_interval_seconds: metric(registry, "raft_compare_interval_seconds", "Configured interval between comparisons; 0: only on request"),
-            state_digest_index: metric(registry, "raft_state_digest_index", "Log index of the last digest of this node's state; it does not change if states are not compared"),
-            fenced: metric(registry, "raft_fenced", "1 while this node answers no clients, because its state differs from that of the majority"),
+            role: register_new(registry, "raft_role", "1 for the current role; a node that stays a candidate cannot reach a majority"),
+            term: register_new(registry, "raft_term", "Current term; a steady rise means elections"),
+            voters: register_new(registry, "raft_voters", "Voting members"),
+            members: register_new(registry, "raft_members", "Members, learners included"),
+            leader_changes: register_new(registry, "raft_leader_changes", "Changes of leader seen by this node; a rise means failed nodes or slow disks or network"),
+            elections: register_family(registry, "raft_elections", "Elections that this node started, by outcome; a rise of lost means that it reaches no majority", "outcome", Election::ALL.map(Election::word)),
+            has_quorum: register_new(registry, "raft_has_quorum", "1 while a majority acknowledged the leader within a lease; 0 means no writes"),
+            state_digest_mismatch: register_new(registry, "raft_state_digest_mismatch", "Comparisons by this node, as the leader, in which the members' states differed; any rise means that data is damaged on one of them"),
+            agreed_comparisons: register_new(registry, "raft_states_compared", "Comparisons by this node, as the leader, in which a majority had the same state; if it rises on no node, damaged data stays unnoticed"),
+            compare_interval_seconds: register_new(registry, "raft_compare_interval_seconds", "Configured interval between comparisons; 0: only on request"),
+            state_digest_index: register_new(registry, "raft_state_digest_index", "Log index of the last digest of this node's state; it does not change if states are not compared"),
+            fenced: register_new(registry, "raft_fenced", "1 while this node answers no clients, because its state differs from that of the majority"),
             last_contact_seconds: PeerGauges::new(registry, "raft_last_contact_seconds", "Seconds since the peer last answered the leader; above one heartbeat, the peer is slow or down"),
-            last_log_index: metric(registry, "raft_last_log_index", "Last index in this node's log"),
-            commit_index: metric(registry, "raft_commit_index", "Last index known committed"),
-            applied_index: metric(registry, "raft_applied_index", "Last index applied to the state"),
-            snapshot_index: metric(registry, "raft_snapshot_index", "Index of the newest snapshot"),
-            log_oldest_age_seconds: metric(registry, "raft_log_oldest_age_seconds", "Age of the oldest log entry, counted from the start of this process at most; if a restore takes longer, the node never catches up: raise raft.keep_entries"),
+            last_log_index: register_new(registry, "raft_last_log_index", "Last index in this node's log"),
+            commit_index: register_new(registry, "raft_commit_index", "Last index known committed"),
+            applied_index: register_new(registry, "raft_applied_index", "Last index applied to the state"),
+            snapshot_index: register_new(registry, "raft_snapshot_index", "Index of the newest snapshot"),
+            log_oldest_age_seconds: register_new(registry, "raft_log_oldest_age_seconds", "Age of the oldest log entry, counted from the start of this process at most; if a restore takes longer, the node never catches up: raise raft.keep_entries"),
             replication_lag: PeerGauges::new(registry, "raft_replication_lag", "Entries the peer is behind the leader; a steady rise means it cannot keep up"),
             replication_lag_seconds: PeerGauges::new(registry, "raft_replication_lag_seconds", "Age of the leader's first entry that the peer does not have; a steady rise means that the peer cannot keep up"),
-            apply_latency_ms: registered(registry, latency_ms(), "raft_apply_latency_ms", "Milliseconds that a client waits for a write"),
-            commits: CommitLatency {
-                latency_ms: registered(registry, latency_ms(), "raft_commit_latency_ms", "Milliseconds from append to acknowledged by a majority"),
+            apply_latency_ms: register_given(registry, latency_ms_histogram(), "raft_apply_latency_ms", "Milliseconds that a client waits for a write"),
+            commit_latency: CommitLatency {
+                latency_ms: register_given(registry, latency_ms_histogram(), "raft_commit_latency_ms", "Milliseconds from append to acknowledged by a majority"),
                 is_leader: is_leader.clone(),
             },
             is_leader,
-            applied: AppliedCounters::of(&metric(registry, "raft_apply", "Commands sent through this node and applied, by type; the sum over the cluster is all of them")),
-            reads: ReadCounters::of(&metric(registry, "raft_reads", "Reads by consistency; strong reads cost messages to a majority")),
-            apply_errors: series(registry, "raft_apply_errors", "Proposals that were not applied, by reason; timeout means the outcome is unknown", "reason", ProposalFailure::ALL.map(ProposalFailure::word)),
-            group_commands: registered(registry, group_sizes(), "raft_group_commands", "Commands of this node's clients in one log entry; it rises with the number of simultaneous writers"),
-            fsm_pending: metric(registry, "raft_fsm_pending", "Committed entries not yet applied; a rise means applying is the bottleneck"),
-            progress_wait_seconds: metric(registry, "raft_progress_wait_seconds", "How long the oldest known log entry has waited to be applied here, and on the leader to be committed; a steady rise means that this node makes no progress"),
-            inflight_bytes: metric(registry, "raft_inflight_bytes", "Bytes of writes without a response yet; at raft.inflight_bytes_max writes get 429"),
+            applied_commands: AppliedCounters::from_family(&register_new(registry, "raft_apply", "Commands sent through this node and applied, by type; the sum over the cluster is all of them")),
+            reads: ReadCounters::from_family(&register_new(registry, "raft_reads", "Reads by consistency; strong reads cost messages to a majority")),
+            apply_errors: register_family(registry, "raft_apply_errors", "Proposals that were not applied, by reason; timeout means the outcome is unknown", "reason", ProposalFailure::ALL.map(ProposalFailure::word)),
+            commands_per_group: register_given(registry, group_size_histogram(), "raft_group_commands", "Commands of this node's clients in one log entry; it rises with the number of simultaneous writers"),
+            unapplied_entries: register_new(registry, "raft_fsm_pending", "Committed entries not yet applied; a rise means applying is the bottleneck"),
+            progress_wait_seconds: register_new(registry, "raft_progress_wait_seconds", "How long the oldest known log entry has waited to be applied here, and on the leader to be committed; a steady rise means that this node makes no progress"),
+            inflight_bytes: register_new(registry, "raft_inflight_bytes", "Bytes of writes without a response yet; at raft.inflight_bytes_max writes get 429"),
         };
         raft.set_role(RoleMetric::Recovering);
         raft
@@ -209,20 +212,20 @@ impl RaftMetrics {
     }
 
     /// Counts a proposal that was not applied.
-    pub fn proposal_failed(&self, why: ProposalFailure) {
+    pub fn count_failed_proposal(&self, why: ProposalFailure) {
         self.apply_errors.get_or_create(&[("reason", why.word())]).inc();
     }
 
     /// Counts the end of a candidacy.
-    pub fn election(&self, outcome: Election) {
+    pub fn count_election(&self, outcome: Election) {
         self.elections.get_or_create(&[("outcome", outcome.word())]).inc();
     }
 
     /// Shows how far the members are; nodes that are no members are forgotten.
-    pub fn set_peers(&self, members: &[PeerProgress]) {
-        let lag = members.iter().filter_map(|member| Some((member.peer, member.lag?)));
+    pub fn set_peer_progress(&self, members: &[PeerProgress]) {
+        let lag = members.iter().filter_map(|member| Some((member.node_id, member.lag_entries?)));
         let seconds = |of: fn(&PeerProgress) -> Option<Duration>| {
-            members.iter().filter_map(move |member| Some((member.peer, of(member)?.as_secs_f64()))).collect()
+            members.iter().filter_map(move |member| Some((member.node_id, of(member)?.as_secs_f64()))).collect()
         };
         self.replication_lag.set_all(&lag.collect());
         self.replication_lag_seconds.set_all(&seconds(|member| member.lag_time));
@@ -230,7 +233,7 @@ impl RaftMetrics {
     }
 
     /// Forgets what only a leader knows of its peers.
-    pub fn clear_peers(&self) {
-        self.set_peers(&[]);
+    pub fn clear_peer_progress(&self) {
+        self.set_peer_progress(&[]);
     }
 }

@@ -8,7 +8,7 @@ use super::disk_state::DiskState;
 use super::frame::with_writer;
 use super::link::{Link, LinkError};
 use super::pool::Pool;
-use super::protocol::{Kind, Purpose};
+use super::protocol::{ConnectionPurpose, FrameKind};
 use super::snapshot::{self, SendError};
 use crate::metrics::{PeerLabel, SnapshotOp};
 use crate::raft_types::{
@@ -33,9 +33,9 @@ use std::time::{Duration, Instant};
 /// is detected by TCP before that.
 const APPEND_TIMEOUT_MIN: Duration = FLUSH_TIME_MAX;
 /// How long a commit index without entries waits for the next entries, which then carry it. A read on a follower ends this wait.
-const COMMIT_WAIT: Duration = Duration::from_millis(1);
+const COMMIT_PIGGYBACK_WAIT: Duration = Duration::from_millis(1);
 /// The same while entries follow each other this closely. So a follower applies the last entries while its disk flushes the next ones.
-const COMMIT_WAIT_BUSY: Duration = Duration::from_millis(5);
+const COMMIT_PIGGYBACK_WAIT_BUSY: Duration = Duration::from_millis(5);
 /// Bytes of entries in one request. Further entries are sent with the next request.
 const APPEND_BYTES_MAX: usize = 32 << 20;
 /// First pause before openraft tries again. With [`RETRY_BACKOFF_MAX`], a healed link is used again within a second.
@@ -48,15 +48,15 @@ pub struct PeerClient {
     pool: Pool,
     node_id: u64,
     info: NodeInfo,
-    append: Link,
+    append_link: Link,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Pool {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, node: &NodeInfo) -> PeerClient {
-        let append = self.link(target, node, Purpose::Append);
-        PeerClient { pool: self.clone(), node_id: target, info: node.clone(), append }
+        let append_link = self.new_link(target, node, ConnectionPurpose::Append);
+        PeerClient { pool: self.clone(), node_id: target, info: node.clone(), append_link }
     }
 
     /// Creates a separate client, which has its own append connection, so that heartbeats do not wait for entries.
@@ -76,8 +76,8 @@ type AppendResponses<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, 
 impl PeerClient {
     /// Reconnects the append link if the node's address has changed since this client was created.
     fn refresh_address(&mut self) {
-        if !self.pool.is_link_current(&self.append, self.node_id) {
-            self.append = self.pool.link(self.node_id, &self.info, Purpose::Append);
+        if !self.pool.is_link_current(&self.append_link, self.node_id) {
+            self.append_link = self.pool.new_link(self.node_id, &self.info, ConnectionPurpose::Append);
         }
     }
 
@@ -85,41 +85,41 @@ impl PeerClient {
         match error {
             LinkError::TimedOut { .. } => RPCError::Timeout(Timeout {
                 action,
-                id: self.pool.local().node_id,
+                id: self.pool.local_identity().node_id,
                 target: self.node_id,
                 timeout: limit,
             }),
             LinkError::Connect(_)
-            | LinkError::Connecting { .. }
-            | LinkError::Stopped(_)
+            | LinkError::StillConnecting { .. }
+            | LinkError::ConnectTaskEnded(_)
             | LinkError::Send(_)
             | LinkError::Receive(_)
-            | LinkError::TooLong(_)
-            | LinkError::Failed(_)
-            | LinkError::UnexpectedFrame(_) => unreachable_node(self.node_id, &chain(error)),
+            | LinkError::RequestTooLong(_)
+            | LinkError::PeerFailed(_)
+            | LinkError::UnexpectedFrame(_) => unreachable_error(self.node_id, &chain(error)),
         }
     }
 
-    fn decoded<T>(&self, response: Result<T, DecodeError>) -> Result<T, RpcError> {
-        response.map_err(|error| unreachable_node(self.node_id, &format!("its response is malformed: {error}")))
+    fn map_decode_error<T>(&self, response: Result<T, DecodeError>) -> Result<T, RpcError> {
+        response.map_err(|error| unreachable_error(self.node_id, &format!("its response is malformed: {error}")))
     }
 
     /// Sends a request over the vote connection. It outlives this client, because openraft creates a new client for each vote.
     async fn call_vote_link(
         &self,
-        kind: Kind,
+        kind: FrameKind,
         action: RPCTypes,
         payload: impl Fn(&mut Writer),
         limit: Duration,
     ) -> Result<Bytes, RpcError> {
         let limit = limit.max(RESPONSE_TIMEOUT_MIN);
-        let mut link = self.pool.vote_link(self.node_id, &self.info);
+        let mut link = self.pool.borrow_vote_link(self.node_id, &self.info);
         let response = link.call(kind, |out| with_writer(out, &payload), limit).await;
         response.map_err(|error| self.rpc_error(action, limit, &error))
     }
 }
 
-fn unreachable_node(node_id: u64, text: &str) -> RpcError {
+fn unreachable_error(node_id: u64, text: &str) -> RpcError {
     RPCError::Unreachable(Unreachable::from_string(format!("node {node_id}: {text}")))
 }
 
@@ -134,7 +134,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let heartbeat = rpc.entries.is_empty();
         if !heartbeat && self.pool.needs_snapshot(rpc.prev_log_id.map_or(0, |id| id.index)) {
             // After an error, openraft decides again whether the node needs entries or a snapshot.
-            return Err(unreachable_node(
+            return Err(unreachable_error(
                 self.node_id,
                 "the member needs log entries that no longer exist, so it gets a snapshot",
             ));
@@ -148,14 +148,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let standing = self.pool.quorum_status();
         let response = {
             let payload = |out: &mut Vec<u8>| sent = codec::put_append(out, (&rpc, standing), APPEND_BYTES_MAX);
-            self.append.call_repeating(Kind::Append, payload, interval, limit).await
+            self.append_link.call_with_resends(FrameKind::Append, payload, interval, limit).await
         };
         let response = response.map_err(|error| self.rpc_error(RPCTypes::AppendEntries, limit, &error))?;
         if heartbeat {
             let rtt = &self.pool.metrics().rtt_seconds;
             rtt.get_or_create(&PeerLabel { peer: self.node_id }).observe(began.elapsed().as_secs_f64());
         }
-        let response = match self.decoded(codec::append_response(&response))? {
+        let response = match self.map_decode_error(codec::decode_append_response(&response))? {
             AppendEntriesResponse::Success if sent < rpc.entries.len() => {
                 AppendEntriesResponse::PartialSuccess(Some(rpc.entries[sent - 1].log_id))
             }
@@ -163,11 +163,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         };
         let acknowledged = match &response {
             AppendEntriesResponse::Success => Some(rpc.entries.last().map(|entry| entry.log_id).max(rpc.prev_log_id)),
-            AppendEntriesResponse::PartialSuccess(last) => Some(*last),
+            AppendEntriesResponse::PartialSuccess(last_log_id) => Some(*last_log_id),
             AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
         };
-        if let Some(last) = acknowledged {
-            self.pool.disks().record(self.node_id, DiskState { vote: Some(rpc.vote.leader_id), last });
+        if let Some(last_log_id) = acknowledged {
+            self.pool.disk_states().record(self.node_id, DiskState { vote: Some(rpc.vote.leader_id), last_log_id });
         }
         Ok(response)
     }
@@ -183,7 +183,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     {
         let pool = self.pool.clone();
         // `sent`: when the last entries were sent. `wait`: how long their commit index waits.
-        let (sent, wait) = (None::<Instant>, COMMIT_WAIT);
+        let (sent, wait) = (None::<Instant>, COMMIT_PIGGYBACK_WAIT);
         let fewer =
             unfold((requests.fuse(), pool, sent, wait), |(mut requests, pool, mut sent, mut wait)| async move {
                 let mut request = requests.next().await?;
@@ -191,13 +191,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                     tokio::select! {
                         // The response to this request also answers the one before.
                         next = requests.next() => request = next.unwrap_or(request),
-                        () = pool.until_commit_urgent() => {}
+                        () = pool.until_commit_index_awaited() => {}
                         () = tokio::time::sleep(wait) => {}
                     }
                 }
                 if !request.entries.is_empty() {
-                    let is_busy = sent.is_some_and(|sent| sent.elapsed() < COMMIT_WAIT_BUSY);
-                    wait = if is_busy { COMMIT_WAIT_BUSY } else { COMMIT_WAIT };
+                    let is_busy = sent.is_some_and(|sent| sent.elapsed() < COMMIT_PIGGYBACK_WAIT_BUSY);
+                    wait = if is_busy { COMMIT_PIGGYBACK_WAIT_BUSY } else { COMMIT_PIGGYBACK_WAIT };
                     sent = Some(Instant::now());
                 }
                 Some((request, (requests, pool, sent, wait)))
@@ -208,18 +208,18 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
         let payload = |out: &mut Writer| codec::put_vote(out, &rpc);
         let response =
-            self.call_vote_link(Kind::Vote, RPCTypes::Vote, payload, option.soft_ttl().max(VOTE_TIMEOUT)).await?;
-        let response = self.decoded(codec::vote_response(&response))?;
+            self.call_vote_link(FrameKind::Vote, RPCTypes::Vote, payload, option.soft_ttl().max(VOTE_TIMEOUT)).await?;
+        let response = self.map_decode_error(codec::decode_vote_response(&response))?;
         // The node stored its vote on disk before it answered, whether or not it granted this one.
-        self.pool.disks().record(self.node_id, DiskState::voted(response.vote.leader_id));
+        self.pool.disk_states().record(self.node_id, DiskState::after_vote(response.vote.leader_id));
         Ok(response)
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
-        self.pool.allow_pre_vote().map_err(|why| unreachable_node(self.node_id, why))?;
+        self.pool.check_pre_vote_allowed().map_err(|why| unreachable_error(self.node_id, why))?;
         let payload = |out: &mut Writer| codec::put_vote(out, &rpc);
-        let response = self.call_vote_link(Kind::PreVote, RPCTypes::Vote, payload, option.soft_ttl()).await?;
-        self.decoded(codec::vote_response(&response))
+        let response = self.call_vote_link(FrameKind::PreVote, RPCTypes::Vote, payload, option.soft_ttl()).await?;
+        self.map_decode_error(codec::decode_vote_response(&response))
     }
 
     async fn transfer_leader(
@@ -228,9 +228,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse, RpcError> {
         let payload = |out: &mut Writer| codec::put_transfer(out, &req);
-        let response =
-            self.call_vote_link(Kind::TransferLeader, RPCTypes::TransferLeader, payload, option.soft_ttl()).await?;
-        self.decoded(codec::transfer_response(&response))
+        let response = self
+            .call_vote_link(FrameKind::TransferLeader, RPCTypes::TransferLeader, payload, option.soft_ttl())
+            .await?;
+        self.map_decode_error(codec::decode_transfer_response(&response))
     }
 
     /// Sends a snapshot. The time limit applies to pauses without progress only, so a large snapshot may take as long as it needs.
@@ -243,10 +244,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
         let stall_max = option.soft_ttl();
         self.refresh_address();
-        let target = self.append.target().clone();
-        let SnapshotFile { path, len, sha256, continues: _ } = snapshot.snapshot;
-        let last = snapshot.meta.last_log_id;
-        self.pool.record_sent_commit(last.map_or(0, |id| id.index));
+        let target = self.append_link.target().clone();
+        let SnapshotFile { path, len, sha256, index_jump_from: _ } = snapshot.snapshot;
+        let last_log_id = snapshot.meta.last_log_id;
+        self.pool.record_sent_commit(last_log_id.map_or(0, |id| id.index));
         let begin = SnapshotBegin { vote, meta: snapshot.meta, len, sha256 };
         let send = snapshot::send(self.pool.dialer(), &target, begin, path, stall_max);
         let began = Instant::now();
@@ -254,23 +255,23 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             sent = send => sent,
         };
-        self.pool.metrics().snapshots.count(SnapshotOp::Send, sent.is_ok(), began.elapsed());
-        if let Err(SendError::Read { .. } | SendError::Short { .. } | SendError::Refused(_)) = &sent {
+        self.pool.metrics().snapshots.record_operation(SnapshotOp::Send, sent.is_ok(), began.elapsed());
+        if let Err(SendError::ReadFile { .. } | SendError::FileTruncated { .. } | SendError::Refused(_)) = &sent {
             self.pool.mark_snapshot_suspect();
         }
         if let Ok(SnapshotResponse { vote: now }) = &sent
             && now.leader_id == vote.leader_id
         {
-            self.pool.disks().record(self.node_id, DiskState { vote: Some(vote.leader_id), last });
+            self.pool.disk_states().record(self.node_id, DiskState { vote: Some(vote.leader_id), last_log_id });
         }
         sent.map_err(|error| match error {
             SendError::Stalled { .. } => StreamingError::Timeout(Timeout {
                 action: RPCTypes::InstallSnapshot,
-                id: self.pool.local().node_id,
+                id: self.pool.local_identity().node_id,
                 target: self.node_id,
                 timeout: stall_max,
             }),
-            error => unreachable_node(self.node_id, &chain(&error)).into(),
+            error => unreachable_error(self.node_id, &chain(&error)).into(),
         })
     }
 

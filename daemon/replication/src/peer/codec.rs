@@ -13,10 +13,10 @@ use bytes::Bytes;
 use konsul_state::{DecodeError, Reader, Writer};
 
 /// Version of every payload, except for appends of a leader that is cut off.
-const VERSION: u8 = 1;
+const PAYLOAD_VERSION: u8 = 1;
 /// Version of an append whose leader has lost contact with a majority. The rest of the bytes is the same. Programs from before
 /// cluster version 2 do not know this version and reject such an append.
-const VERSION_CUT_OFF: u8 = 2;
+const VERSION_LEADER_CUT_OFF: u8 = 2;
 const ENTRY_LENGTH_BYTES: usize = 4;
 
 /// The first message of a snapshot transfer.
@@ -28,11 +28,11 @@ pub(super) struct SnapshotBegin {
     pub(super) sha256: [u8; 32],
 }
 
-fn versioned<'a>(bytes: &'a [u8], what: &'static str) -> Result<Reader<'a>, DecodeError> {
+fn reader_after_version<'a>(bytes: &'a [u8], what: &'static str) -> Result<Reader<'a>, DecodeError> {
     let mut from = Reader::new(bytes);
     match from.u8(what)? {
-        VERSION => Ok(from),
-        found => Err(DecodeError::Unknown { what, found: u64::from(found), known: u64::from(VERSION) }),
+        PAYLOAD_VERSION => Ok(from),
+        found => Err(DecodeError::Unknown { what, found: u64::from(found), known_max: u64::from(PAYLOAD_VERSION) }),
     }
 }
 
@@ -46,8 +46,8 @@ pub(super) fn put_append(
     let start = out.len();
     with_writer(out, |out| {
         out.u8(match standing {
-            QuorumStatus::Acknowledged => VERSION,
-            QuorumStatus::CutOff => VERSION_CUT_OFF,
+            QuorumStatus::Acknowledged => PAYLOAD_VERSION,
+            QuorumStatus::CutOff => VERSION_LEADER_CUT_OFF,
         });
         stored::put_vote(out, &request.vote);
         stored::put_log_id_opt(out, request.prev_log_id.as_ref());
@@ -72,188 +72,188 @@ pub(super) fn put_append(
 }
 
 /// Decodes an append request. Its entries share the memory of `bytes`.
-pub(super) fn append(bytes: &Bytes) -> Result<(AppendEntriesRequest, QuorumStatus), DecodeError> {
+pub(super) fn decode_append(bytes: &Bytes) -> Result<(AppendEntriesRequest, QuorumStatus), DecodeError> {
     let mut from = Reader::new(bytes);
     let standing = match from.u8("append version")? {
-        VERSION => QuorumStatus::Acknowledged,
-        VERSION_CUT_OFF => QuorumStatus::CutOff,
+        PAYLOAD_VERSION => QuorumStatus::Acknowledged,
+        VERSION_LEADER_CUT_OFF => QuorumStatus::CutOff,
         found => {
-            let known = u64::from(VERSION_CUT_OFF);
-            return Err(DecodeError::Unknown { what: "append version", found: u64::from(found), known });
+            let known_max = u64::from(VERSION_LEADER_CUT_OFF);
+            return Err(DecodeError::Unknown { what: "append version", found: u64::from(found), known_max });
         }
     };
-    let vote = stored::vote(&mut from)?;
-    let prev_log_id = stored::log_id_opt(&mut from)?;
-    let leader_commit = stored::log_id_opt(&mut from)?;
+    let vote = stored::read_vote(&mut from)?;
+    let prev_log_id = stored::read_log_id_opt(&mut from)?;
+    let leader_commit = stored::read_log_id_opt(&mut from)?;
     let mut entries = Vec::new();
     while !from.rest().is_empty() {
         let index = from.u64("entry index")?;
         let length = u32::from_le_bytes(from.array("entry length")?);
         let length = usize::try_from(length).map_err(|_| DecodeError::Invalid { what: "entry length" })?;
-        entries.push(stored::entry(index, &bytes.slice_ref(from.raw(length, "entry")?))?);
+        entries.push(stored::decode_entry(index, &bytes.slice_ref(from.raw(length, "entry")?))?);
     }
     Ok((AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }, standing))
 }
 
-const APPEND_SUCCESS: u8 = 0;
-const APPEND_PARTIAL: u8 = 1;
-const APPEND_CONFLICT: u8 = 2;
-const APPEND_HIGHER_VOTE: u8 = 3;
+const TAG_APPEND_SUCCESS: u8 = 0;
+const TAG_APPEND_PARTIAL: u8 = 1;
+const TAG_APPEND_CONFLICT: u8 = 2;
+const TAG_APPEND_HIGHER_VOTE: u8 = 3;
 
 pub(super) fn put_append_response(out: &mut Writer, response: &AppendEntriesResponse) {
-    out.u8(VERSION);
+    out.u8(PAYLOAD_VERSION);
     match response {
-        AppendEntriesResponse::Success => out.u8(APPEND_SUCCESS),
+        AppendEntriesResponse::Success => out.u8(TAG_APPEND_SUCCESS),
         AppendEntriesResponse::PartialSuccess(last) => {
-            out.u8(APPEND_PARTIAL);
+            out.u8(TAG_APPEND_PARTIAL);
             stored::put_log_id_opt(out, last.as_ref());
         }
-        AppendEntriesResponse::Conflict => out.u8(APPEND_CONFLICT),
+        AppendEntriesResponse::Conflict => out.u8(TAG_APPEND_CONFLICT),
         AppendEntriesResponse::HigherVote(vote) => {
-            out.u8(APPEND_HIGHER_VOTE);
+            out.u8(TAG_APPEND_HIGHER_VOTE);
             stored::put_vote(out, vote);
         }
     }
 }
 
-pub(super) fn append_response(bytes: &[u8]) -> Result<AppendEntriesResponse, DecodeError> {
-    let mut from = versioned(bytes, "append answer version")?;
+pub(super) fn decode_append_response(bytes: &[u8]) -> Result<AppendEntriesResponse, DecodeError> {
+    let mut from = reader_after_version(bytes, "append answer version")?;
     let response = match from.u8("append answer")? {
-        APPEND_SUCCESS => AppendEntriesResponse::Success,
-        APPEND_PARTIAL => AppendEntriesResponse::PartialSuccess(stored::log_id_opt(&mut from)?),
-        APPEND_CONFLICT => AppendEntriesResponse::Conflict,
-        APPEND_HIGHER_VOTE => AppendEntriesResponse::HigherVote(stored::vote(&mut from)?),
+        TAG_APPEND_SUCCESS => AppendEntriesResponse::Success,
+        TAG_APPEND_PARTIAL => AppendEntriesResponse::PartialSuccess(stored::read_log_id_opt(&mut from)?),
+        TAG_APPEND_CONFLICT => AppendEntriesResponse::Conflict,
+        TAG_APPEND_HIGHER_VOTE => AppendEntriesResponse::HigherVote(stored::read_vote(&mut from)?),
         found => {
-            let known = u64::from(APPEND_HIGHER_VOTE);
-            return Err(DecodeError::Unknown { what: "append answer", found: u64::from(found), known });
+            let known_max = u64::from(TAG_APPEND_HIGHER_VOTE);
+            return Err(DecodeError::Unknown { what: "append answer", found: u64::from(found), known_max });
         }
     };
-    from.end("append answer")?;
+    from.expect_end("append answer")?;
     Ok(response)
 }
 
 /// Writes a vote or pre-vote request.
 pub(super) fn put_vote(out: &mut Writer, request: &VoteRequest) {
-    out.u8(VERSION);
+    out.u8(PAYLOAD_VERSION);
     stored::put_vote(out, &request.vote);
     stored::put_log_id_opt(out, request.last_log_id.as_ref());
     out.bool(request.leadership_transfer);
 }
 
-pub(super) fn vote(bytes: &[u8]) -> Result<VoteRequest, DecodeError> {
-    let mut from = versioned(bytes, "vote version")?;
+pub(super) fn decode_vote(bytes: &[u8]) -> Result<VoteRequest, DecodeError> {
+    let mut from = reader_after_version(bytes, "vote version")?;
     let request = VoteRequest {
-        vote: stored::vote(&mut from)?,
-        last_log_id: stored::log_id_opt(&mut from)?,
+        vote: stored::read_vote(&mut from)?,
+        last_log_id: stored::read_log_id_opt(&mut from)?,
         leadership_transfer: from.bool("leadership transfer")?,
     };
-    from.end("vote")?;
+    from.expect_end("vote")?;
     Ok(request)
 }
 
 pub(super) fn put_vote_response(out: &mut Writer, response: &VoteResponse) {
-    out.u8(VERSION);
+    out.u8(PAYLOAD_VERSION);
     stored::put_vote(out, &response.vote);
     stored::put_log_id_opt(out, response.last_log_id.as_ref());
     out.bool(response.vote_granted);
 }
 
-pub(super) fn vote_response(bytes: &[u8]) -> Result<VoteResponse, DecodeError> {
-    let mut from = versioned(bytes, "vote answer version")?;
-    let vote = stored::vote(&mut from)?;
-    let last_log_id = stored::log_id_opt(&mut from)?;
+pub(super) fn decode_vote_response(bytes: &[u8]) -> Result<VoteResponse, DecodeError> {
+    let mut from = reader_after_version(bytes, "vote answer version")?;
+    let vote = stored::read_vote(&mut from)?;
+    let last_log_id = stored::read_log_id_opt(&mut from)?;
     let response = VoteResponse { vote, last_log_id, vote_granted: from.bool("vote granted")? };
-    from.end("vote answer")?;
+    from.expect_end("vote answer")?;
     Ok(response)
 }
 
 pub(super) fn put_transfer(out: &mut Writer, request: &TransferLeaderRequest) {
-    out.u8(VERSION);
+    out.u8(PAYLOAD_VERSION);
     stored::put_vote(out, request.from_leader());
     out.u64(*request.to_node_id());
     stored::put_log_id_opt(out, request.last_log_id());
 }
 
-pub(super) fn transfer(bytes: &[u8]) -> Result<TransferLeaderRequest, DecodeError> {
-    let mut from = versioned(bytes, "transfer version")?;
-    let from_leader = stored::vote(&mut from)?;
+pub(super) fn decode_transfer(bytes: &[u8]) -> Result<TransferLeaderRequest, DecodeError> {
+    let mut from = reader_after_version(bytes, "transfer version")?;
+    let from_leader = stored::read_vote(&mut from)?;
     let to = from.u64("transfer target")?;
-    let request = TransferLeaderRequest::new(from_leader, to, stored::log_id_opt(&mut from)?);
-    from.end("transfer")?;
+    let request = TransferLeaderRequest::new(from_leader, to, stored::read_log_id_opt(&mut from)?);
+    from.expect_end("transfer")?;
     Ok(request)
 }
 
-const TRANSFER_OK: u8 = 0;
-const TRANSFER_VOTE_CHANGED: u8 = 1;
-const TRANSFER_LOG_NOT_FLUSHED: u8 = 2;
+const TAG_TRANSFER_OK: u8 = 0;
+const TAG_TRANSFER_VOTE_CHANGED: u8 = 1;
+const TAG_TRANSFER_LOG_NOT_FLUSHED: u8 = 2;
 
 pub(super) fn put_transfer_response(out: &mut Writer, response: &TransferLeaderResponse) {
-    out.u8(VERSION);
+    out.u8(PAYLOAD_VERSION);
     match response {
-        Ok(()) => out.u8(TRANSFER_OK),
+        Ok(()) => out.u8(TAG_TRANSFER_OK),
         Err(TransferLeaderError::VoteChanged { expected, actual }) => {
-            out.u8(TRANSFER_VOTE_CHANGED);
+            out.u8(TAG_TRANSFER_VOTE_CHANGED);
             stored::put_vote(out, expected);
             stored::put_vote(out, actual);
         }
         Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
-            out.u8(TRANSFER_LOG_NOT_FLUSHED);
+            out.u8(TAG_TRANSFER_LOG_NOT_FLUSHED);
             stored::put_log_id_opt(out, expected.as_ref());
             stored::put_log_id_opt(out, actual.as_ref());
         }
     }
 }
 
-pub(super) fn transfer_response(bytes: &[u8]) -> Result<TransferLeaderResponse, DecodeError> {
-    let mut from = versioned(bytes, "transfer answer version")?;
+pub(super) fn decode_transfer_response(bytes: &[u8]) -> Result<TransferLeaderResponse, DecodeError> {
+    let mut from = reader_after_version(bytes, "transfer answer version")?;
     let response = match from.u8("transfer answer")? {
-        TRANSFER_OK => Ok(()),
-        TRANSFER_VOTE_CHANGED => {
-            let expected = stored::vote(&mut from)?;
-            Err(TransferLeaderError::VoteChanged { expected, actual: stored::vote(&mut from)? })
+        TAG_TRANSFER_OK => Ok(()),
+        TAG_TRANSFER_VOTE_CHANGED => {
+            let expected = stored::read_vote(&mut from)?;
+            Err(TransferLeaderError::VoteChanged { expected, actual: stored::read_vote(&mut from)? })
         }
-        TRANSFER_LOG_NOT_FLUSHED => {
-            let expected = stored::log_id_opt(&mut from)?;
-            Err(TransferLeaderError::LogNotFlushed { expected, actual: stored::log_id_opt(&mut from)? })
+        TAG_TRANSFER_LOG_NOT_FLUSHED => {
+            let expected = stored::read_log_id_opt(&mut from)?;
+            Err(TransferLeaderError::LogNotFlushed { expected, actual: stored::read_log_id_opt(&mut from)? })
         }
         found => {
-            let known = u64::from(TRANSFER_LOG_NOT_FLUSHED);
-            return Err(DecodeError::Unknown { what: "transfer answer", found: u64::from(found), known });
+            let known_max = u64::from(TAG_TRANSFER_LOG_NOT_FLUSHED);
+            return Err(DecodeError::Unknown { what: "transfer answer", found: u64::from(found), known_max });
         }
     };
-    from.end("transfer answer")?;
+    from.expect_end("transfer answer")?;
     Ok(response)
 }
 
 pub(super) fn put_snapshot_begin(out: &mut Writer, begin: &SnapshotBegin) {
-    out.u8(VERSION);
+    out.u8(PAYLOAD_VERSION);
     stored::put_vote(out, &begin.vote);
     stored::put_snapshot_meta(out, &begin.meta);
     out.u64(begin.len);
     out.raw(&begin.sha256);
 }
 
-pub(super) fn snapshot_begin(bytes: &[u8]) -> Result<SnapshotBegin, DecodeError> {
-    let mut from = versioned(bytes, "snapshot version")?;
+pub(super) fn decode_snapshot_begin(bytes: &[u8]) -> Result<SnapshotBegin, DecodeError> {
+    let mut from = reader_after_version(bytes, "snapshot version")?;
     let begin = SnapshotBegin {
-        vote: stored::vote(&mut from)?,
-        meta: stored::snapshot_meta(&mut from)?,
+        vote: stored::read_vote(&mut from)?,
+        meta: stored::read_snapshot_meta(&mut from)?,
         len: from.u64("snapshot length")?,
         sha256: from.array("snapshot digest")?,
     };
-    from.end("snapshot begin")?;
+    from.expect_end("snapshot begin")?;
     Ok(begin)
 }
 
 pub(super) fn put_snapshot_response(out: &mut Writer, response: &SnapshotResponse) {
-    out.u8(VERSION);
+    out.u8(PAYLOAD_VERSION);
     stored::put_vote(out, &response.vote);
 }
 
-pub(super) fn snapshot_response(bytes: &[u8]) -> Result<SnapshotResponse, DecodeError> {
-    let mut from = versioned(bytes, "snapshot answer version")?;
-    let response = SnapshotResponse { vote: stored::vote(&mut from)? };
-    from.end("snapshot answer")?;
+pub(super) fn decode_snapshot_response(bytes: &[u8]) -> Result<SnapshotResponse, DecodeError> {
+    let mut from = reader_after_version(bytes, "snapshot answer version")?;
+    let response = SnapshotResponse { vote: stored::read_vote(&mut from)? };
+    from.expect_end("snapshot answer")?;
     Ok(response)
 }
 

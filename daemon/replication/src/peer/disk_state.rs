@@ -19,13 +19,13 @@ pub struct DiskState {
     /// The candidate or leader that the node accepted last.
     pub vote: Option<LeaderId>,
     /// For this node: the last entry of its log. For other nodes: the last entry that they acknowledged to that leader.
-    pub last: Option<LogId>,
+    pub last_log_id: Option<LogId>,
 }
 
 impl DiskState {
     /// Returns the state after a vote: no node relies on an entry of the log yet.
-    pub(super) fn voted(vote: LeaderId) -> DiskState {
-        DiskState { vote: Some(vote), last: None }
+    pub(super) fn after_vote(vote: LeaderId) -> DiskState {
+        DiskState { vote: Some(vote), last_log_id: None }
     }
 
     pub fn encode(&self, out: &mut Writer) {
@@ -34,7 +34,7 @@ impl DiskState {
             out.u64(vote.term);
             out.u64(vote.node_id);
         }
-        codec::put_log_id_opt(out, self.last.as_ref());
+        codec::put_log_id_opt(out, self.last_log_id.as_ref());
     }
 
     pub fn decode(from: &mut Reader<'_>) -> Result<DiskState, DecodeError> {
@@ -42,7 +42,7 @@ impl DiskState {
             true => Some(LeaderId { term: from.u64("term")?, node_id: from.u64("node id")? }),
             false => None,
         };
-        Ok(DiskState { vote, last: codec::log_id_opt(from)? })
+        Ok(DiskState { vote, last_log_id: codec::read_log_id_opt(from)? })
     }
 }
 
@@ -50,7 +50,7 @@ impl DiskState {
 impl fmt::Display for DiskState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "term {}", self.vote.map_or(0, |vote| vote.term))?;
-        self.last.map_or(Ok(()), |last| write!(f, ", log index {}", last.index))
+        self.last_log_id.map_or(Ok(()), |last| write!(f, ", log index {}", last.index))
     }
 }
 
@@ -59,28 +59,28 @@ mod tests {
     use super::*;
     use crate::raft_types::CommittedLeaderId;
 
-    fn state((term, node_id): (u64, u64), last: Option<(u64, u64)>) -> DiskState {
-        let last = last.map(|(term, index)| LogId::new(CommittedLeaderId { term, node_id: 1 }, index));
-        DiskState { vote: Some(LeaderId { term, node_id }), last }
+    fn disk_state((term, node_id): (u64, u64), last_log_id: Option<(u64, u64)>) -> DiskState {
+        let last_log_id = last_log_id.map(|(term, index)| LogId::new(CommittedLeaderId { term, node_id: 1 }, index));
+        DiskState { vote: Some(LeaderId { term, node_id }), last_log_id }
     }
 
     #[test]
     fn only_a_restored_disk_has_less_than_other_nodes_saw() {
-        let seen = state((5, 1), Some((5, 100)));
+        let seen = disk_state((5, 1), Some((5, 100)));
         let table = [
-            ("the same", state((5, 1), Some((5, 100))), false),
-            ("it went on", state((5, 1), Some((5, 130))), false),
-            ("entries are missing", state((5, 1), Some((5, 99))), true),
-            ("the log is gone", state((5, 1), None), true),
-            ("it lost its last vote", state((4, 3), Some((4, 400))), true),
-            ("a newer leader cut its log back", state((6, 2), Some((5, 60))), false),
-            ("it voted again and lacks nothing", state((6, 2), Some((5, 100))), false),
-            ("the term is the same, the vote an earlier one", state((5, 0), Some((5, 100))), true),
+            ("the same", disk_state((5, 1), Some((5, 100))), false),
+            ("it went on", disk_state((5, 1), Some((5, 130))), false),
+            ("entries are missing", disk_state((5, 1), Some((5, 99))), true),
+            ("the log is gone", disk_state((5, 1), None), true),
+            ("it lost its last vote", disk_state((4, 3), Some((4, 400))), true),
+            ("a newer leader cut its log back", disk_state((6, 2), Some((5, 60))), false),
+            ("it voted again and lacks nothing", disk_state((6, 2), Some((5, 100))), false),
+            ("the term is the same, the vote an earlier one", disk_state((5, 0), Some((5, 100))), true),
         ];
         for (what, now, put_back) in table {
             assert_eq!(now < seen, put_back, "{what}: {now}, seen was {seen}");
         }
-        assert!(DiskState::default() < DiskState::voted(LeaderId { term: 1, node_id: 1 }), "a vote that is gone");
+        assert!(DiskState::default() < DiskState::after_vote(LeaderId { term: 1, node_id: 1 }), "a vote that is gone");
         assert_eq!(seen.to_string(), "term 5, log index 100");
     }
 }

@@ -22,73 +22,74 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use tokio::sync::watch;
 
-type ReadOwnState = Box<dyn Fn() -> Option<DiskState> + Send + Sync>;
+type OwnDiskStateReader = Box<dyn Fn() -> Option<DiskState> + Send + Sync>;
 
 /// The disk states that one node remembers. Clones share them.
 #[derive(Clone, Default)]
 pub struct DiskStates {
-    shared: Arc<Shared>,
+    shared: Arc<DiskStatesInner>,
 }
 
 #[derive(Default)]
-struct Shared {
-    own: OnceLock<ReadOwnState>,
-    members: Mutex<Members>,
+struct DiskStatesInner {
+    read_own_state: OnceLock<OwnDiskStateReader>,
+    members: Mutex<MemberDiskStates>,
     /// Whether the disk of this node was rolled back. An atomic, because every request reads it.
     is_own_rolled_back: AtomicBool,
     /// The reason why the disk of this node counts as rolled back.
-    own_rollback: watch::Sender<Option<String>>,
+    own_rollback_reason: watch::Sender<Option<String>>,
     /// Index of the last log entry that this node can no longer send.
-    purged: AtomicU64,
+    purged_index: AtomicU64,
     /// Highest index for which this node needed a snapshot; 0: it never needed one.
-    needs_snapshot_to: AtomicU64,
+    needed_snapshot_index: AtomicU64,
 }
 
 #[derive(Default)]
-struct Members {
-    seen: HashMap<u64, DiskState>,
+struct MemberDiskStates {
+    highest_seen_by_node: HashMap<u64, DiskState>,
     /// Members whose disks hold less than was seen earlier.
-    rolled_back: BTreeSet<u64>,
-    /// The two voters of a cluster of two: see [`DiskStates::set_indispensable`]. `None`: the membership was not read yet.
-    indispensable: Option<BTreeSet<u64>>,
+    rolled_back_ids: BTreeSet<u64>,
+    /// The two voters of a cluster of two: see [`DiskStates::set_indispensable_voters`]. `None`: the membership was not read yet.
+    indispensable_voters: Option<BTreeSet<u64>>,
 }
 
 impl fmt::Debug for DiskStates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Disks").field("seen", &self.lock().seen).finish_non_exhaustive()
+        f.debug_struct("Disks").field("seen", &self.lock().highest_seen_by_node).finish_non_exhaustive()
     }
 }
 
 impl DiskStates {
     /// Sets the function that reads the state of this node's disk. Until then nothing is compared.
-    pub fn set_own(&self, read: impl Fn() -> Option<DiskState> + Send + Sync + 'static) {
-        assert!(self.shared.own.set(Box::new(read)).is_ok(), "a node has one disk");
+    pub fn set_own_state_reader(&self, read: impl Fn() -> Option<DiskState> + Send + Sync + 'static) {
+        assert!(self.shared.read_own_state.set(Box::new(read)).is_ok(), "a node has one disk");
     }
 
     /// Returns the state of this node's disk.
-    pub fn own(&self) -> Option<DiskState> {
-        self.shared.own.get().and_then(|read| read())
+    pub fn own_state(&self) -> Option<DiskState> {
+        self.shared.read_own_state.get().and_then(|read| read())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Members> {
+    fn lock(&self) -> MutexGuard<'_, MemberDiskStates> {
         lock(&self.shared.members)
     }
 
     /// Records that a member's disk has reached this state.
     pub fn record(&self, node_id: u64, state: DiskState) {
         let mut members = self.lock();
-        let seen = members.seen.entry(node_id).or_default();
+        let seen = members.highest_seen_by_node.entry(node_id).or_default();
         *seen = state.max(*seen);
     }
 
     /// Returns the highest state that was seen of a member's disk.
-    pub fn seen(&self, node_id: u64) -> Option<DiskState> {
-        self.lock().seen.get(&node_id).copied()
+    pub fn highest_seen(&self, node_id: u64) -> Option<DiskState> {
+        self.lock().highest_seen_by_node.get(&node_id).copied()
     }
 
     /// Returns the highest state that was seen of every disk.
-    pub fn all_seen(&self) -> Vec<(u64, DiskState)> {
-        let mut all: Vec<(u64, DiskState)> = self.lock().seen.iter().map(|(id, seen)| (*id, *seen)).collect();
+    pub fn highest_seen_by_node(&self) -> Vec<(u64, DiskState)> {
+        let mut all: Vec<(u64, DiskState)> =
+            self.lock().highest_seen_by_node.iter().map(|(id, seen)| (*id, *seen)).collect();
         all.sort_by_key(|(id, _)| *id);
         all
     }
@@ -96,32 +97,32 @@ impl DiskStates {
     /// Forgets nodes that are not members.
     pub(super) fn retain(&self, is_member: impl Fn(u64) -> bool) {
         let mut members = self.lock();
-        members.seen.retain(|id, _| is_member(*id));
-        members.rolled_back.retain(|id| is_member(*id));
+        members.highest_seen_by_node.retain(|id, _| is_member(*id));
+        members.rolled_back_ids.retain(|id| is_member(*id));
     }
 
     /// Sets the voters without which there is no majority, whatever their disks hold: the two voters of a cluster of two. The other
     /// voter has every committed entry. If the disk of one was rolled back, it is therefore brought up to date in place, and is not
     /// told to join again as a new member.
-    pub fn set_indispensable(&self, voters: BTreeSet<u64>) {
-        self.lock().indispensable = Some(voters);
+    pub fn set_indispensable_voters(&self, voters: BTreeSet<u64>) {
+        self.lock().indispensable_voters = Some(voters);
     }
 
     /// Returns whether this node is such a voter.
-    pub fn is_indispensable(&self, node_id: u64) -> bool {
-        self.lock().indispensable.as_ref().is_some_and(|voters| voters.contains(&node_id))
+    pub fn is_indispensable_voter(&self, node_id: u64) -> bool {
+        self.lock().indispensable_voters.as_ref().is_some_and(|voters| voters.contains(&node_id))
     }
 
     /// Returns the members whose disks were rolled back.
-    pub fn rolled_back(&self) -> BTreeSet<u64> {
-        self.lock().rolled_back.clone()
+    pub fn rolled_back_members(&self) -> BTreeSet<u64> {
+        self.lock().rolled_back_ids.clone()
     }
 
     /// Forgets what was seen of a member's disk, so that it is brought up to date from its current state.
     pub fn accept_rollback(&self, node_id: u64) {
         let mut members = self.lock();
-        members.seen.remove(&node_id);
-        members.rolled_back.remove(&node_id);
+        members.highest_seen_by_node.remove(&node_id);
+        members.rolled_back_ids.remove(&node_id);
     }
 
     /// Adds to a greeting the disk states that the member needs to know. An indispensable node does not learn that its disk was put
@@ -129,31 +130,31 @@ impl DiskStates {
     /// membership on a disk that was rolled back is out of date.
     pub(super) fn fill_greeting(&self, node_id: u64, greeting: &mut Greeting) {
         let members = self.lock();
-        let can_be_missed = members.indispensable.as_ref().is_some_and(|voters| !voters.contains(&node_id));
-        greeting.acknowledged = members.seen.get(&node_id).copied().filter(|_| can_be_missed);
+        let can_be_missed = members.indispensable_voters.as_ref().is_some_and(|voters| !voters.contains(&node_id));
+        greeting.seen_receiver_disk = members.highest_seen_by_node.get(&node_id).copied().filter(|_| can_be_missed);
         drop(members);
-        greeting.disk = self.own();
-        greeting.purged = Some(self.shared.purged.load(Ordering::Relaxed)).filter(|purged| *purged > 0);
+        greeting.sender_disk = self.own_state();
+        greeting.purged_index = Some(self.shared.purged_index.load(Ordering::Relaxed)).filter(|purged| *purged > 0);
     }
 
     /// Compares a member's greeting with `before`, the state of its disk that was seen before this node connected. Returns whether
     /// the disk was rolled back.
     pub(super) fn is_rolled_back(&self, node_id: u64, before: Option<DiskState>, greeting: &Greeting) -> bool {
         // Earlier binaries do not send their disk state.
-        let Some(now) = greeting.disk else { return false };
+        let Some(now) = greeting.sender_disk else { return false };
         let is_less = before.is_some_and(|before| now < before);
         let mut members = self.lock();
         if is_less {
-            members.rolled_back.insert(node_id)
+            members.rolled_back_ids.insert(node_id)
         } else {
-            members.rolled_back.remove(&node_id)
+            members.rolled_back_ids.remove(&node_id)
         };
         is_less
     }
 
     /// Compares this node's disk with a state that another node saw earlier. Returns whether this disk was rolled back at any time.
-    pub fn compare_own(&self, by: &str, seen: Option<DiskState>) -> bool {
-        if let (Some(seen), Some(now)) = (seen, self.own())
+    pub fn detect_own_rollback(&self, by: &str, seen: Option<DiskState>) -> bool {
+        if let (Some(seen), Some(now)) = (seen, self.own_state())
             && now < seen
         {
             self.record_own_rollback(format!("{by} saw it at {seen}, but now it is at {now}"));
@@ -162,14 +163,14 @@ impl DiskStates {
     }
 
     /// Records the last log entry that this node can no longer send.
-    pub fn set_purged(&self, index: u64) {
-        self.shared.purged.store(index, Ordering::Relaxed);
+    pub fn set_purged_index(&self, index: u64) {
+        self.shared.purged_index.store(index, Ordering::Relaxed);
     }
 
     /// Compares the log of this node with the last entry that its leader can no longer send.
-    pub(super) fn compare_log(&self, purged: Option<u64>) {
-        if let (Some(purged), Some(own)) = (purged, self.own())
-            && own.last.map_or(0, |last| last.index) < purged
+    pub(super) fn expect_snapshot_if_behind(&self, purged: Option<u64>) {
+        if let (Some(purged), Some(own)) = (purged, self.own_state())
+            && own.last_log_id.map_or(0, |last| last.index) < purged
         {
             self.expect_snapshot(purged);
         }
@@ -177,17 +178,17 @@ impl DiskStates {
 
     /// Records that this node needs a snapshot, which has the state at this index or later.
     pub(super) fn expect_snapshot(&self, index: u64) {
-        self.shared.needs_snapshot_to.fetch_max(index, Ordering::SeqCst);
+        self.shared.needed_snapshot_index.fetch_max(index, Ordering::SeqCst);
     }
 
     /// Returns the highest index for which this node needed a snapshot; 0: it never needed one.
-    pub fn needs_snapshot_to(&self) -> u64 {
-        self.shared.needs_snapshot_to.load(Ordering::SeqCst)
+    pub fn needed_snapshot_index(&self) -> u64 {
+        self.shared.needed_snapshot_index.load(Ordering::SeqCst)
     }
 
     /// Records that the disk of this node was rolled back to an older state, and how that was detected.
     pub fn record_own_rollback(&self, how: String) {
-        self.shared.own_rollback.send_if_modified(|why| {
+        self.shared.own_rollback_reason.send_if_modified(|why| {
             let is_new = why.is_none();
             why.get_or_insert(how);
             is_new
@@ -201,12 +202,12 @@ impl DiskStates {
 
     /// Returns how it was detected that the disk of this node was rolled back; `None`: it was not.
     pub fn own_rollback_reason(&self) -> Option<String> {
-        if self.is_own_rolled_back() { self.shared.own_rollback.borrow().clone() } else { None }
+        if self.is_own_rolled_back() { self.shared.own_rollback_reason.borrow().clone() } else { None }
     }
 
     /// Waits until the disk of this node is found to have been rolled back. Returns how that was detected.
     pub async fn until_own_rollback(&self) -> String {
-        let mut changes = self.shared.own_rollback.subscribe();
+        let mut changes = self.shared.own_rollback_reason.subscribe();
         let why = changes.wait_for(Option::is_some).await.map(|why| why.clone());
         // `self` keeps the sender alive, so waiting does not fail.
         why.ok().flatten().unwrap_or_default()
@@ -219,9 +220,9 @@ mod tests {
     use crate::raft_types::{CommittedLeaderId, LeaderId, LogId};
     use std::sync::atomic::AtomicU64;
 
-    fn state(term: u64, index: u64) -> DiskState {
+    fn disk_state(term: u64, index: u64) -> DiskState {
         let last = LogId::new(CommittedLeaderId { term, node_id: 1 }, index);
-        DiskState { vote: Some(LeaderId { term, node_id: 1 }), last: Some(last) }
+        DiskState { vote: Some(LeaderId { term, node_id: 1 }), last_log_id: Some(last) }
     }
 
     fn greeting(from: &DiskStates, to: u64) -> Greeting {
@@ -233,83 +234,83 @@ mod tests {
     /// Returns the disk states of two nodes, and the last log index of the second one.
     fn two_nodes() -> (DiskStates, DiskStates, Arc<AtomicU64>) {
         let (one, two, index) = (DiskStates::default(), DiskStates::default(), Arc::new(AtomicU64::new(100)));
-        one.set_indispensable(BTreeSet::new());
+        one.set_indispensable_voters(BTreeSet::new());
         let read = Arc::clone(&index);
-        two.set_own(move || Some(state(5, read.load(Ordering::SeqCst))));
+        two.set_own_state_reader(move || Some(disk_state(5, read.load(Ordering::SeqCst))));
         (one, two, index)
     }
 
     #[test]
     fn both_ends_of_a_connection_detect_a_restored_disk() {
         let (one, two, index) = two_nodes();
-        one.record(2, state(5, 100));
-        one.record(2, state(5, 90));
-        assert!(!two.compare_own("one", greeting(&one, 2).acknowledged), "nothing is missing");
-        assert!(!one.is_rolled_back(2, one.seen(2), &greeting(&two, 1)));
+        one.record(2, disk_state(5, 100));
+        one.record(2, disk_state(5, 90));
+        assert!(!two.detect_own_rollback("one", greeting(&one, 2).seen_receiver_disk), "nothing is missing");
+        assert!(!one.is_rolled_back(2, one.highest_seen(2), &greeting(&two, 1)));
         index.store(99, Ordering::SeqCst);
-        assert!(two.compare_own("one", greeting(&one, 2).acknowledged));
+        assert!(two.detect_own_rollback("one", greeting(&one, 2).seen_receiver_disk));
         let why = two.own_rollback_reason().unwrap();
         assert_eq!(why, "one saw it at term 5, log index 100, but now it is at term 5, log index 99");
-        assert!(one.is_rolled_back(2, one.seen(2), &greeting(&two, 1)));
-        assert_eq!(one.rolled_back(), BTreeSet::from([2]));
+        assert!(one.is_rolled_back(2, one.highest_seen(2), &greeting(&two, 1)));
+        assert_eq!(one.rolled_back_members(), BTreeSet::from([2]));
         one.retain(|id| id != 2);
-        assert_eq!((one.rolled_back(), one.seen(2)), (BTreeSet::new(), None));
+        assert_eq!((one.rolled_back_members(), one.highest_seen(2)), (BTreeSet::new(), None));
     }
 
     #[test]
     fn entries_acknowledged_during_a_handshake_are_not_counted_as_lost() {
         let (one, two, index) = two_nodes();
-        one.record(2, state(5, 100));
-        let (before, greeting) = (one.seen(2), greeting(&two, 1));
+        one.record(2, disk_state(5, 100));
+        let (before, greeting) = (one.highest_seen(2), greeting(&two, 1));
         index.store(120, Ordering::SeqCst);
-        one.record(2, state(5, 120));
+        one.record(2, disk_state(5, 120));
         assert!(!one.is_rolled_back(2, before, &greeting));
     }
 
     #[test]
     fn neither_of_two_voters_is_asked_to_leave() {
         let (one, two, index) = two_nodes();
-        one.record(2, state(5, 100));
-        one.set_indispensable(BTreeSet::from([1, 2]));
+        one.record(2, disk_state(5, 100));
+        one.set_indispensable_voters(BTreeSet::from([1, 2]));
         index.store(50, Ordering::SeqCst);
-        assert!(!two.compare_own("one", greeting(&one, 2).acknowledged));
-        assert!(one.is_rolled_back(2, one.seen(2), &greeting(&two, 1)), "but the other one knows");
+        assert!(!two.detect_own_rollback("one", greeting(&one, 2).seen_receiver_disk));
+        assert!(one.is_rolled_back(2, one.highest_seen(2), &greeting(&two, 1)), "but the other one knows");
         one.accept_rollback(2);
-        assert!(!one.is_rolled_back(2, one.seen(2), &greeting(&two, 1)));
+        assert!(!one.is_rolled_back(2, one.highest_seen(2), &greeting(&two, 1)));
     }
 
     #[test]
     fn the_other_members_decide_whether_a_node_is_indispensable() {
         let (one, two, index) = two_nodes();
-        one.record(2, state(5, 100));
+        one.record(2, disk_state(5, 100));
         // The first node's disk is from a time with two voters. The cluster has three by now.
-        two.set_indispensable(BTreeSet::from([1, 2]));
+        two.set_indispensable_voters(BTreeSet::from([1, 2]));
         index.store(50, Ordering::SeqCst);
-        assert!(two.compare_own("one", greeting(&one, 2).acknowledged));
+        assert!(two.detect_own_rollback("one", greeting(&one, 2).seen_receiver_disk));
         // Before the membership is known, nothing is reported.
         let fresh = DiskStates::default();
-        fresh.record(2, state(5, 100));
-        assert_eq!(greeting(&fresh, 2).acknowledged, None);
+        fresh.record(2, disk_state(5, 100));
+        assert_eq!(greeting(&fresh, 2).seen_receiver_disk, None);
     }
 
     #[test]
     fn a_follower_behind_the_log_of_its_leader_learns_from_the_greeting_that_it_needs_a_snapshot() {
         let (one, two, index) = two_nodes();
-        one.set_purged(100);
-        two.compare_log(greeting(&one, 2).purged);
-        assert_eq!(two.needs_snapshot_to(), 0, "the leader still has the next entry");
+        one.set_purged_index(100);
+        two.expect_snapshot_if_behind(greeting(&one, 2).purged_index);
+        assert_eq!(two.needed_snapshot_index(), 0, "the leader still has the next entry");
         index.store(99, Ordering::SeqCst);
-        two.compare_log(None);
-        assert_eq!(two.needs_snapshot_to(), 0, "an earlier program does not say where its log begins");
-        two.compare_log(greeting(&one, 2).purged);
-        assert_eq!(two.needs_snapshot_to(), 100);
+        two.expect_snapshot_if_behind(None);
+        assert_eq!(two.needed_snapshot_index(), 0, "an earlier program does not say where its log begins");
+        two.expect_snapshot_if_behind(greeting(&one, 2).purged_index);
+        assert_eq!(two.needed_snapshot_index(), 100);
     }
 
     #[test]
     fn a_greeting_without_disk_states_detects_no_rollback() {
         let (one, two, _) = two_nodes();
-        one.record(2, state(5, 100));
-        assert!(!one.is_rolled_back(2, one.seen(2), &Greeting::default()));
-        assert!(!two.compare_own("one", None));
+        one.record(2, disk_state(5, 100));
+        assert!(!one.is_rolled_back(2, one.highest_seen(2), &Greeting::default()));
+        assert!(!two.detect_own_rollback("one", None));
     }
 }

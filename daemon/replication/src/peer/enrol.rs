@@ -5,7 +5,7 @@
 
 use super::frame::{self, FrameError};
 use super::handshake::{ConnectError, connect};
-use super::protocol::{HANDSHAKE_TIMEOUT, Kind};
+use super::protocol::{FrameKind, HANDSHAKE_TIMEOUT};
 use super::stream::connect_to_join;
 use crate::tls::{CertIdentity, JoinTrust};
 use bytes::Bytes;
@@ -33,13 +33,13 @@ pub enum EnrolError {
         "{address} could not prove that it belongs to the cluster of the token; is the address correct, and is the \
          token current?"
     )]
-    Tls {
+    UntrustedServer {
         address: SocketAddr,
         #[source]
         source: io::Error,
     },
     #[error("the request of {bytes} bytes is longer than the {REQUEST_BYTES_MAX} allowed")]
-    TooLong { bytes: usize },
+    RequestTooLong { bytes: usize },
     #[error("send the request to {address}")]
     Send {
         address: SocketAddr,
@@ -53,7 +53,7 @@ pub enum EnrolError {
         source: FrameError,
     },
     #[error("{address} answered with a {found}")]
-    Unexpected { address: SocketAddr, found: String },
+    UnexpectedFrame { address: SocketAddr, found: String },
     #[error("{address} did not answer within {waited_ms} ms")]
     TimedOut { address: SocketAddr, waited_ms: u128 },
 }
@@ -63,21 +63,21 @@ pub enum EnrolError {
 pub struct EnrolResponse {
     pub payload: Bytes,
     /// The exporter of the connection. Proofs in the response are bound to it.
-    pub exporter: [u8; 32],
+    pub tls_exporter: [u8; 32],
     /// Identity in the server's certificate. It is verified if a CA was pinned, and only claimed otherwise.
-    pub server: Option<CertIdentity>,
+    pub server_identity: Option<CertIdentity>,
     pub address: SocketAddr,
 }
 
 /// Returns the identity in the certificate that the server at `address` (`host:port`) shows to a client without a certificate;
 /// `None`: it names no node. The identity is not verified.
-pub async fn server_identity(address: &str, limit: Duration) -> Result<Option<CertIdentity>, EnrolError> {
+pub async fn fetch_server_identity(address: &str, limit: Duration) -> Result<Option<CertIdentity>, EnrolError> {
     let start = Instant::now();
     let (stream, address) = connect(address, TCP_TIMEOUT).await.map_err(EnrolError::Connect)?;
     let secured = timeout_at(start + limit, connect_to_join(address, stream, &JoinTrust::BootstrapSecret)).await;
     let secured = secured.map_err(|_| EnrolError::TimedOut { address, waited_ms: start.elapsed().as_millis() })?;
-    let (mut wire, _exporter) = secured.map_err(|source| EnrolError::Tls { address, source })?;
-    let shown = wire.certified.take();
+    let (mut wire, _exporter) = secured.map_err(|source| EnrolError::UntrustedServer { address, source })?;
+    let shown = wire.cert_identity.take();
     wire.close().await.map_err(|source| EnrolError::Send { address, source })?;
     Ok(shown)
 }
@@ -93,21 +93,24 @@ pub async fn enrol(
     let (stream, address) = connect(address, TCP_TIMEOUT).await.map_err(EnrolError::Connect)?;
     let timed_out = |_| EnrolError::TimedOut { address, waited_ms: start.elapsed().as_millis() };
     let secured = timeout(HANDSHAKE_TIMEOUT, connect_to_join(address, stream, trust)).await.map_err(timed_out)?;
-    let (mut wire, exporter) = secured.map_err(|source| EnrolError::Tls { address, source })?;
-    let request = request(&exporter);
+    let (mut wire, tls_exporter) = secured.map_err(|source| EnrolError::UntrustedServer { address, source })?;
+    let request = request(&tls_exporter);
     if request.len() > REQUEST_BYTES_MAX {
-        return Err(EnrolError::TooLong { bytes: request.len() });
+        return Err(EnrolError::RequestTooLong { bytes: request.len() });
     }
     let mut out = Vec::new();
-    frame::put(&mut out, Kind::Enrol, 1, |out| out.extend_from_slice(&request)).expect("far shorter than a frame");
-    wire.allow_frames_of(RESPONSE_BYTES_MAX);
+    frame::encode_into(&mut out, FrameKind::Enrol, 1, |out| out.extend_from_slice(&request))
+        .expect("far shorter than a frame");
+    wire.set_frame_bytes_max(RESPONSE_BYTES_MAX);
     let deadline = start + limit;
     let sent = timeout_at(deadline, wire.send(&out)).await.map_err(timed_out)?;
     sent.map_err(|source| EnrolError::Send { address, source })?;
     let response = timeout_at(deadline, wire.next()).await.map_err(timed_out)?;
     let response = response.map_err(|source| EnrolError::Receive { address, source })?;
     match response.kind {
-        Kind::Response => Ok(EnrolResponse { payload: response.payload, exporter, server: wire.certified, address }),
-        other => Err(EnrolError::Unexpected { address, found: format!("{other:?}") }),
+        FrameKind::Response => {
+            Ok(EnrolResponse { payload: response.payload, tls_exporter, server_identity: wire.cert_identity, address })
+        }
+        other => Err(EnrolError::UnexpectedFrame { address, found: format!("{other:?}") }),
     }
 }

@@ -7,31 +7,31 @@
 use super::disk_state::DiskState;
 use konsul_state::{DecodeError, Reader, Writer};
 
-const DISK: u64 = 1;
-const ACKNOWLEDGED: u64 = 2;
-const PURGED: u64 = 3;
+const TAG_SENDER_DISK: u64 = 1;
+const TAG_SEEN_RECEIVER_DISK: u64 = 2;
+const TAG_PURGED_INDEX: u64 = 3;
 
 /// The extensible fields that a node sends on each new connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Greeting {
     /// State of the sender's disk.
-    pub disk: Option<DiskState>,
+    pub sender_disk: Option<DiskState>,
     /// State that the sender has seen of the receiver's disk. The receiver compares it with the current state of its disk.
-    pub acknowledged: Option<DiskState>,
+    pub seen_receiver_disk: Option<DiskState>,
     /// Index of the last log entry that the sender can no longer send. A follower without this entry needs a snapshot.
-    pub purged: Option<u64>,
+    pub purged_index: Option<u64>,
 }
 
 impl Greeting {
     pub(super) fn encode(&self, out: &mut Writer) {
-        let disks = [(DISK, &self.disk), (ACKNOWLEDGED, &self.acknowledged)];
+        let disks = [(TAG_SENDER_DISK, &self.sender_disk), (TAG_SEEN_RECEIVER_DISK, &self.seen_receiver_disk)];
         for (tag, disk) in disks {
             if let Some(disk) = disk {
                 put_field(out, tag, |out| disk.encode(out));
             }
         }
-        if let Some(purged) = self.purged {
-            put_field(out, PURGED, |out| out.u64(purged));
+        if let Some(purged) = self.purged_index {
+            put_field(out, TAG_PURGED_INDEX, |out| out.u64(purged));
         }
     }
 
@@ -42,9 +42,9 @@ impl Greeting {
             let tag = from.u64("tag of a field")?;
             let mut field = Reader::new(from.bytes("field")?);
             match tag {
-                DISK => greeting.disk = Some(DiskState::decode(&mut field)?),
-                ACKNOWLEDGED => greeting.acknowledged = Some(DiskState::decode(&mut field)?),
-                PURGED => greeting.purged = Some(field.u64("purged index")?),
+                TAG_SENDER_DISK => greeting.sender_disk = Some(DiskState::decode(&mut field)?),
+                TAG_SEEN_RECEIVER_DISK => greeting.seen_receiver_disk = Some(DiskState::decode(&mut field)?),
+                TAG_PURGED_INDEX => greeting.purged_index = Some(field.u64("purged index")?),
                 _of_a_newer_program => {}
             }
         }
@@ -67,9 +67,13 @@ mod tests {
     #[test]
     fn the_field_encoding_is_stable_and_unknown_fields_are_skipped() {
         let vote = Some(LeaderId { term: 300, node_id: 2 });
-        let last = Some(LogId::new(CommittedLeaderId { term: 3, node_id: 1 }, 7));
-        let acknowledged = Some(DiskState::voted(LeaderId { term: 4, node_id: 1 }));
-        let greeting = Greeting { disk: Some(DiskState { vote, last }), acknowledged, purged: Some(300) };
+        let last_log_id = Some(LogId::new(CommittedLeaderId { term: 3, node_id: 1 }, 7));
+        let seen_receiver_disk = Some(DiskState::after_vote(LeaderId { term: 4, node_id: 1 }));
+        let greeting = Greeting {
+            sender_disk: Some(DiskState { vote, last_log_id }),
+            seen_receiver_disk,
+            purged_index: Some(300),
+        };
         let mut out = Writer::new();
         greeting.encode(&mut out);
         let bytes = out.into_vec();

@@ -10,9 +10,10 @@ use super::frame::{self, Frame, FrameError};
 use super::greeting::Greeting;
 use super::log_throttle::LogThrottle;
 use super::protocol::{
-    FRAME_BYTES_MAX, HANDSHAKE_TIMEOUT, Hello, Kind, Purpose, Refused, RefusedCode, VERSION_MAX, VERSION_MIN, Welcome,
+    ConnectionPurpose, FRAME_BYTES_MAX, FrameKind, HANDSHAKE_TIMEOUT, HandshakeRefusal, Hello, RefusedCode,
+    VERSION_MAX, VERSION_MIN, Welcome,
 };
-use super::stream::{Encryption, SecureError, Transport, Wire, set_options};
+use super::stream::{Encryption, FramedConnection, TlsConnectError, Transport, set_socket_options};
 use crate::metrics::{PeerMetrics, PurposeLabel};
 use crate::storage::ElectionGrace;
 use crate::tls::{CertIdentity, MemberId};
@@ -85,7 +86,7 @@ pub struct PeerIdentity {
     pub is_id_certified: bool,
     /// Extensible fields that the peer sent.
     pub greeting: Greeting,
-    _handshake: (),
+    _handshake_proof: (),
 }
 
 /// The reason why there is no connection to a peer: it was not reached, or is not the intended node. No request was sent.
@@ -98,7 +99,7 @@ pub enum ConnectError {
     #[error("node {node_id} is this node itself")]
     SelfConnect { node_id: u64 },
     #[error("look up {address}")]
-    Lookup {
+    DnsLookup {
         address: String,
         #[source]
         source: io::Error,
@@ -143,16 +144,16 @@ pub enum HandshakeError {
     #[error("the first message is malformed")]
     Malformed(#[source] DecodeError),
     #[error("the first message is {found:?}, not {expected}")]
-    Unexpected { found: String, expected: &'static str },
+    UnexpectedFrame { found: String, expected: &'static str },
     #[error("refused by the peer: {text}")]
-    Refused { code: RefusedCode, text: String },
+    RefusedByPeer { code: RefusedCode, text: String },
     #[error("refused: {text}")]
     RefusedLocally { code: RefusedCode, text: String },
 }
 
 /// The node to connect to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Target {
+pub(super) struct DialTarget {
     /// Expected node id; zero accepts any.
     pub(super) node_id: u64,
     /// Expected name; `None` accepts any.
@@ -161,15 +162,15 @@ pub(super) struct Target {
     pub(super) address: String,
 }
 
-impl Target {
+impl DialTarget {
     /// Returns the name that the node must have. A node that proves its id may have been renamed since the membership was written.
-    fn name_expected(&self, certified: Option<&CertIdentity>, local: &LocalIdentity) -> Option<&str> {
-        let proven = local.cluster_id.is_some_and(|cluster_id| carries_id(certified, cluster_id, self.node_id));
+    fn expected_name(&self, certified: Option<&CertIdentity>, local: &LocalIdentity) -> Option<&str> {
+        let proven = local.cluster_id.is_some_and(|cluster_id| certifies_node_id(certified, cluster_id, self.node_id));
         self.name.as_deref().filter(|_| !proven)
     }
 
     /// Describes the node in messages to operators.
-    pub(super) fn label(&self) -> String {
+    pub(super) fn display_name(&self) -> String {
         match &self.name {
             Some(name) => format!("{name} (node {}) at {}", self.node_id, self.address),
             None => self.address.clone(),
@@ -181,47 +182,51 @@ impl Target {
 #[derive(Debug, Clone)]
 pub(super) struct Dialer {
     pub(super) transport: Transport,
-    pub(super) local: Arc<ArcSwap<LocalIdentity>>,
+    pub(super) local_identity: Arc<ArcSwap<LocalIdentity>>,
     pub(super) metrics: PeerMetrics,
     /// Encryption of the newest connection to each node.
-    pub(super) encryption: Arc<Mutex<HashMap<u64, Encryption>>>,
+    pub(super) encryption_by_node: Arc<Mutex<HashMap<u64, Encryption>>>,
     /// Set when a member reports that the cluster was recovered without this node; contains its message.
-    pub(super) left_behind: watch::Sender<Option<String>>,
+    pub(super) outdated_epoch_reason: watch::Sender<Option<String>>,
     /// Limits the log lines about nodes that were not reached.
     pub(super) log_throttle: Arc<LogThrottle>,
-    pub(super) disks: DiskStates,
+    pub(super) disk_states: DiskStates,
     /// The election grace period of this node; empty until it is a member.
     pub(super) election_grace: Arc<OnceLock<ElectionGrace>>,
 }
 
 impl HandshakeError {
     /// Returns the message if a member reported, or this node found, that this node is left from before a recovery of the cluster.
-    fn left_behind_reason(&self) -> Option<&str> {
+    fn outdated_epoch_reason(&self) -> Option<&str> {
         match self {
-            HandshakeError::Refused { code: RefusedCode::Epoch, text }
-            | HandshakeError::RefusedLocally { code: RefusedCode::LeftBehind, text } => Some(text),
-            HandshakeError::Refused { .. }
+            HandshakeError::RefusedByPeer { code: RefusedCode::ClientEpochOutdated, text }
+            | HandshakeError::RefusedLocally { code: RefusedCode::ServerEpochOutdated, text } => Some(text),
+            HandshakeError::RefusedByPeer { .. }
             | HandshakeError::RefusedLocally { .. }
             | HandshakeError::Receive(_)
             | HandshakeError::Send(_)
             | HandshakeError::Malformed(_)
-            | HandshakeError::Unexpected { .. } => None,
+            | HandshakeError::UnexpectedFrame { .. } => None,
         }
     }
 }
 
 impl Dialer {
     /// Connects to a node for one purpose and completes the handshake.
-    pub(super) async fn dial(&self, target: &Target, purpose: Purpose) -> Result<(Wire, PeerIdentity), ConnectError> {
+    pub(super) async fn dial(
+        &self,
+        target: &DialTarget,
+        purpose: ConnectionPurpose,
+    ) -> Result<(FramedConnection, PeerIdentity), ConnectError> {
         let dialed = self.try_dial(target, purpose).await;
         if let Err(ConnectError::Handshake { source, .. }) = &dialed
-            && let Some(why) = source.left_behind_reason()
+            && let Some(why) = source.outdated_epoch_reason()
         {
-            self.left_behind.send_replace(Some(why.to_owned()));
+            self.outdated_epoch_reason.send_replace(Some(why.to_owned()));
         }
         match &dialed {
             Ok((wire, peer)) => {
-                let mut encryption = lock(&self.encryption);
+                let mut encryption = lock(&self.encryption_by_node);
                 encryption.insert(peer.node_id, wire.encryption);
             }
             Err(_) => {
@@ -231,18 +236,22 @@ impl Dialer {
         dialed
     }
 
-    async fn try_dial(&self, target: &Target, purpose: Purpose) -> Result<(Wire, PeerIdentity), ConnectError> {
-        let local = self.local.load_full();
-        if local.cluster_id.is_none() && purpose != Purpose::Join {
+    async fn try_dial(
+        &self,
+        target: &DialTarget,
+        purpose: ConnectionPurpose,
+    ) -> Result<(FramedConnection, PeerIdentity), ConnectError> {
+        let local = self.local_identity.load_full();
+        if local.cluster_id.is_none() && purpose != ConnectionPurpose::Join {
             return Err(ConnectError::NotMember);
         }
         if target.node_id == local.node_id && target.node_id != 0 {
             return Err(ConnectError::SelfConnect { node_id: target.node_id });
         }
         // Read before the handshake: the peer may acknowledge more entries meanwhile, which its greeting does not include yet.
-        let seen = self.disks.seen(target.node_id);
+        let seen = self.disk_states.highest_seen(target.node_id);
         let mut greeting = Greeting::default();
-        self.disks.fill_greeting(target.node_id, &mut greeting);
+        self.disk_states.fill_greeting(target.node_id, &mut greeting);
         let silence_max = tcp_timeout(purpose);
         let began = Instant::now();
         let (stream, address) = connect(&target.address, silence_max).await?;
@@ -252,16 +261,16 @@ impl Dialer {
         let hands = async {
             let mut wire = match self.transport.connect(address, stream).await {
                 Ok(wire) => wire,
-                Err(SecureError::Failed(source)) => return Err(ConnectError::Tls { address, source }),
-                Err(SecureError::SpeaksNoTls(why)) => {
-                    tracing::debug!(peer = target.label(), %why, "the peer does not use TLS yet; the connection is not \
+                Err(TlsConnectError::Failed(source)) => return Err(ConnectError::Tls { address, source }),
+                Err(TlsConnectError::SpeaksNoTls(why)) => {
+                    tracing::debug!(peer = target.display_name(), %why, "the peer does not use TLS yet; the connection is not \
                                                                   encrypted, as tls.mode permits");
-                    Wire::plain(connect(&target.address, silence_max).await?.0, address)
+                    FramedConnection::plain(connect(&target.address, silence_max).await?.0, address)
                 }
             };
             let peer = client_handshake(&mut wire, (&local, greeting), target, purpose).await;
             let peer = peer.map_err(|source| ConnectError::Handshake { address, source })?;
-            self.compare_disks(&peer, seen, purpose)?;
+            self.check_disk_rollback(&peer, seen, purpose)?;
             Ok((wire, peer))
         };
         timeout(HANDSHAKE_TIMEOUT, hands).await.map_err(|_| ConnectError::HandshakeTimedOut { address })?
@@ -269,40 +278,40 @@ impl Dialer {
 
     /// Compares the disk states of both nodes. A leader or candidate must not rely on a disk that was rolled back, and a node with such a
     /// disk must be neither.
-    fn compare_disks(
+    fn check_disk_rollback(
         &self,
         peer: &PeerIdentity,
         seen: Option<DiskState>,
-        purpose: Purpose,
+        purpose: ConnectionPurpose,
     ) -> Result<(), ConnectError> {
-        let is_own = self.disks.compare_own(&peer.name, peer.greeting.acknowledged);
-        let is_peers = self.disks.is_rolled_back(peer.node_id, seen, &peer.greeting);
+        let is_own = self.disk_states.detect_own_rollback(&peer.name, peer.greeting.seen_receiver_disk);
+        let is_peers = self.disk_states.is_rolled_back(peer.node_id, seen, &peer.greeting);
         let name = match (is_own, is_peers) {
             (false, false) => return Ok(()),
             (true, _) => "this node".to_owned(),
             (false, true) => peer.name.clone(),
         };
-        if relies_on_disks(purpose) { Err(ConnectError::DiskRolledBack { name }) } else { Ok(()) }
+        if needs_rollback_check(purpose) { Err(ConnectError::DiskRolledBack { name }) } else { Ok(()) }
     }
 }
 
 /// Returns whether requests of this purpose rely on what the other node acknowledged before.
-fn relies_on_disks(purpose: Purpose) -> bool {
+fn needs_rollback_check(purpose: ConnectionPurpose) -> bool {
     match purpose {
-        Purpose::Append | Purpose::Vote | Purpose::Snapshot => true,
-        Purpose::Forward | Purpose::Join => false,
+        ConnectionPurpose::Append | ConnectionPurpose::Vote | ConnectionPurpose::Snapshot => true,
+        ConnectionPurpose::Forward | ConnectionPurpose::Join => false,
     }
 }
 
 /// Connects to the first address that answers.
 pub(super) async fn connect(target: &str, silence_max: Duration) -> Result<(TcpStream, SocketAddr), ConnectError> {
     let addresses = lookup_host(target).await;
-    let addresses = addresses.map_err(|source| ConnectError::Lookup { address: target.to_owned(), source })?;
+    let addresses = addresses.map_err(|source| ConnectError::DnsLookup { address: target.to_owned(), source })?;
     let mut failed = ConnectError::NoAddress { address: target.to_owned() };
     for address in addresses {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
-                set_options(&stream, silence_max).map_err(|source| ConnectError::Connect { address, source })?;
+                set_socket_options(&stream, silence_max).map_err(|source| ConnectError::Connect { address, source })?;
                 return Ok((stream, address));
             }
             Ok(Err(source)) => failed = ConnectError::Connect { address, source },
@@ -312,23 +321,23 @@ pub(super) async fn connect(target: &str, silence_max: Duration) -> Result<(TcpS
     Err(failed)
 }
 
-fn tcp_timeout(purpose: Purpose) -> Duration {
+fn tcp_timeout(purpose: ConnectionPurpose) -> Duration {
     match purpose {
-        Purpose::Append | Purpose::Vote => RAFT_TCP_TIMEOUT,
-        Purpose::Forward => FORWARD_TCP_TIMEOUT,
-        Purpose::Snapshot | Purpose::Join => BULK_TCP_TIMEOUT,
+        ConnectionPurpose::Append | ConnectionPurpose::Vote => RAFT_TCP_TIMEOUT,
+        ConnectionPurpose::Forward => FORWARD_TCP_TIMEOUT,
+        ConnectionPurpose::Snapshot | ConnectionPurpose::Join => BULK_TCP_TIMEOUT,
     }
 }
 
 /// Performs the client's side of the handshake.
 async fn client_handshake(
-    wire: &mut Wire,
+    wire: &mut FramedConnection,
     (local, greeting): (&LocalIdentity, Greeting),
-    target: &Target,
-    purpose: Purpose,
+    target: &DialTarget,
+    purpose: ConnectionPurpose,
 ) -> Result<PeerIdentity, HandshakeError> {
     // Checked before `Hello` is sent, so that a wrong server learns nothing about this node.
-    check_name(wire.certified.as_ref(), target.name_expected(wire.certified.as_ref(), local))?;
+    check_certified_name(wire.cert_identity.as_ref(), target.expected_name(wire.cert_identity.as_ref(), local))?;
     let hello = Hello {
         version_min: VERSION_MIN,
         version_max: VERSION_MAX,
@@ -340,31 +349,36 @@ async fn client_handshake(
         epoch: local.epoch,
         greeting,
     };
-    send_frame(wire, Kind::Hello, |out| hello.encode(out)).await?;
+    send_frame(wire, FrameKind::Hello, |out| hello.encode(out)).await?;
     let frame = wire.next().await.map_err(HandshakeError::Receive)?;
     let welcome = match frame.kind {
-        Kind::Welcome => Welcome::decode(&frame.payload).map_err(HandshakeError::Malformed)?,
-        Kind::Refused => {
-            let Refused { code, text } = Refused::decode(&frame.payload).map_err(HandshakeError::Malformed)?;
-            return Err(HandshakeError::Refused { code, text });
+        FrameKind::Welcome => Welcome::decode(&frame.payload).map_err(HandshakeError::Malformed)?,
+        FrameKind::Refused => {
+            let HandshakeRefusal { code, text } =
+                HandshakeRefusal::decode(&frame.payload).map_err(HandshakeError::Malformed)?;
+            return Err(HandshakeError::RefusedByPeer { code, text });
         }
-        _ => return Err(unexpected(&frame, "Welcome or Refused")),
+        _ => return Err(unexpected_frame_error(&frame, "Welcome or Refused")),
     };
-    check_welcome(&welcome, wire.certified.as_ref(), local, target)?;
-    wire.allow_frames_of(FRAME_BYTES_MAX);
+    check_welcome(&welcome, wire.cert_identity.as_ref(), local, target)?;
+    wire.set_frame_bytes_max(FRAME_BYTES_MAX);
     let Welcome { node_id, name, cluster_id, greeting, .. } = welcome;
-    Ok(identity(wire, (node_id, name, cluster_id), greeting))
+    Ok(peer_identity(wire, (node_id, name, cluster_id), greeting))
 }
 
-fn identity(wire: &Wire, (node_id, name, cluster_id): (u64, String, [u8; 16]), greeting: Greeting) -> PeerIdentity {
-    let certificate = wire.certified.as_ref().and_then(|certified| certified.member);
+fn peer_identity(
+    wire: &FramedConnection,
+    (node_id, name, cluster_id): (u64, String, [u8; 16]),
+    greeting: Greeting,
+) -> PeerIdentity {
+    let certificate = wire.cert_identity.as_ref().and_then(|certified| certified.member);
     let is_id_certified = certificate == Some(MemberId { cluster_id, node_id });
     let (address, encryption) = (wire.address, wire.encryption);
-    PeerIdentity { node_id, name, cluster_id, address, encryption, is_id_certified, greeting, _handshake: () }
+    PeerIdentity { node_id, name, cluster_id, address, encryption, is_id_certified, greeting, _handshake_proof: () }
 }
 
-fn unexpected(frame: &Frame, expected: &'static str) -> HandshakeError {
-    HandshakeError::Unexpected { found: format!("{:?}", frame.kind), expected }
+fn unexpected_frame_error(frame: &Frame, expected: &'static str) -> HandshakeError {
+    HandshakeError::UnexpectedFrame { found: format!("{:?}", frame.kind), expected }
 }
 
 fn local_refusal(code: RefusedCode, text: String) -> HandshakeError {
@@ -372,10 +386,10 @@ fn local_refusal(code: RefusedCode, text: String) -> HandshakeError {
 }
 
 /// Checks the name in the certificate against the claimed one. Without a certificate there is nothing to check.
-fn check_name(certified: Option<&CertIdentity>, claimed: Option<&str>) -> Result<(), HandshakeError> {
+fn check_certified_name(certified: Option<&CertIdentity>, claimed: Option<&str>) -> Result<(), HandshakeError> {
     match (certified, claimed) {
         (Some(CertIdentity { name, .. }), Some(claimed)) if name != claimed => Err(local_refusal(
-            RefusedCode::Name,
+            RefusedCode::WrongName,
             format!("the certificate belongs to node {name:?}, not to {claimed:?}; check its URI SAN and the address"),
         )),
         (Some(_) | None, Some(_) | None) => Ok(()),
@@ -383,12 +397,16 @@ fn check_name(certified: Option<&CertIdentity>, claimed: Option<&str>) -> Result
 }
 
 /// Returns whether the certificate is one of the cluster's own CA for this member. That proves the identity, whatever the name.
-fn carries_id(certified: Option<&CertIdentity>, cluster_id: [u8; 16], node_id: u64) -> bool {
+fn certifies_node_id(certified: Option<&CertIdentity>, cluster_id: [u8; 16], node_id: u64) -> bool {
     node_id != 0 && certified.and_then(|certified| certified.member) == Some(MemberId { cluster_id, node_id })
 }
 
 /// Checks that a certificate of the cluster's own CA belongs to the claimed member.
-fn check_member(certified: Option<&CertIdentity>, cluster_id: [u8; 16], node_id: u64) -> Result<(), HandshakeError> {
+fn check_certified_member(
+    certified: Option<&CertIdentity>,
+    cluster_id: [u8; 16],
+    node_id: u64,
+) -> Result<(), HandshakeError> {
     let claimed = MemberId { cluster_id, node_id };
     match certified.and_then(|certified| certified.member) {
         Some(member) if member != claimed => {
@@ -400,7 +418,7 @@ fn check_member(certified: Option<&CertIdentity>, cluster_id: [u8; 16], node_id:
             } else {
                 format!("the certificate belongs to member {member}, not to {claimed}")
             };
-            Err(local_refusal(RefusedCode::NodeId, text))
+            Err(local_refusal(RefusedCode::WrongNodeId, text))
         }
         Some(_) | None => Ok(()),
     }
@@ -409,12 +427,12 @@ fn check_member(certified: Option<&CertIdentity>, cluster_id: [u8; 16], node_id:
 fn check_epoch(ours: u32, theirs: u32) -> Result<(), HandshakeError> {
     if are_conflicting(ours, theirs) {
         let text = format!("two take-overs continue the cluster separately, in the epochs {ours} and {theirs}");
-        return Err(local_refusal(RefusedCode::Rival, text));
+        return Err(local_refusal(RefusedCode::ConflictingEpochs, text));
     }
     let (newer, older, code) = match ours.cmp(&theirs) {
         Ordering::Equal => return Ok(()),
-        Ordering::Greater => (ours, theirs, RefusedCode::Epoch),
-        Ordering::Less => (theirs, ours, RefusedCode::LeftBehind),
+        Ordering::Greater => (ours, theirs, RefusedCode::ClientEpochOutdated),
+        Ordering::Less => (theirs, ours, RefusedCode::ServerEpochOutdated),
     };
     let text = format!(
         "the cluster was recovered and is in epoch {newer}, but the other node is still in epoch {older}; to join \
@@ -427,34 +445,34 @@ fn check_welcome(
     welcome: &Welcome,
     certified: Option<&CertIdentity>,
     local: &LocalIdentity,
-    target: &Target,
+    target: &DialTarget,
 ) -> Result<(), HandshakeError> {
     if !(VERSION_MIN..=VERSION_MAX).contains(&welcome.version) {
         let text = format!("the peer chose protocol version {}, which this node did not offer", welcome.version);
-        return Err(local_refusal(RefusedCode::Version, text));
+        return Err(local_refusal(RefusedCode::NoCommonVersion, text));
     }
-    check_name(certified, Some(&welcome.name))?;
-    check_member(certified, welcome.cluster_id, welcome.node_id)?;
-    if target.name_expected(certified, local).is_some_and(|name| name != welcome.name) {
+    check_certified_name(certified, Some(&welcome.name))?;
+    check_certified_member(certified, welcome.cluster_id, welcome.node_id)?;
+    if target.expected_name(certified, local).is_some_and(|name| name != welcome.name) {
         let text = format!("node {:?} answers at {}, not {:?}", welcome.name, target.address, target.name);
-        return Err(local_refusal(RefusedCode::Name, text));
+        return Err(local_refusal(RefusedCode::WrongName, text));
     }
-    check_cluster(local.cluster_id, welcome.cluster_id)?;
+    check_same_cluster(local.cluster_id, welcome.cluster_id)?;
     if local.cluster_id.is_some() {
         check_epoch(local.epoch, welcome.epoch)?;
     }
     if target.node_id != 0 && welcome.node_id != target.node_id {
         let text = format!("node {} answers at {}, not {}", welcome.node_id, target.address, target.node_id);
-        return Err(local_refusal(RefusedCode::NodeId, text));
+        return Err(local_refusal(RefusedCode::WrongNodeId, text));
     }
     Ok(())
 }
 
 /// Checks that both nodes are in the same cluster. A node without a cluster may connect to any.
-fn check_cluster(ours: Option<[u8; 16]>, theirs: [u8; 16]) -> Result<(), HandshakeError> {
+fn check_same_cluster(ours: Option<[u8; 16]>, theirs: [u8; 16]) -> Result<(), HandshakeError> {
     match ours {
         Some(ours) if ours != theirs => Err(local_refusal(
-            RefusedCode::Cluster,
+            RefusedCode::WrongCluster,
             format!(
                 "the nodes belong to different clusters, {} and {}; to join another cluster, a node has to start with \
                  an empty data directory",
@@ -466,27 +484,36 @@ fn check_cluster(ours: Option<[u8; 16]>, theirs: [u8; 16]) -> Result<(), Handsha
     }
 }
 
-async fn send_frame(wire: &mut Wire, kind: Kind, payload: impl FnOnce(&mut Writer)) -> Result<(), HandshakeError> {
+async fn send_frame(
+    wire: &mut FramedConnection,
+    kind: FrameKind,
+    payload: impl FnOnce(&mut Writer),
+) -> Result<(), HandshakeError> {
     let mut out = Vec::new();
-    frame::put(&mut out, kind, 0, |out| frame::with_writer(out, payload)).expect("a handshake message is short");
+    frame::encode_into(&mut out, kind, 0, |out| frame::with_writer(out, payload))
+        .expect("a handshake message is short");
     wire.send(&out).await.map_err(HandshakeError::Send)
 }
 
 /// Performs the server's side of the handshake. If it refuses the client, it sends the reason.
 pub(super) async fn server_handshake(
-    wire: &mut Wire,
+    wire: &mut FramedConnection,
     (local, greet): (&LocalIdentity, impl Fn(u64) -> Greeting),
     known: impl Fn(u64) -> NodeIdStatus,
-) -> Result<(Purpose, PeerIdentity), HandshakeError> {
+) -> Result<(ConnectionPurpose, PeerIdentity), HandshakeError> {
     let admitted = read_hello(wire).await.and_then(|hello| {
-        let version = check_hello(&hello, wire.certified.as_ref(), local)?;
-        check_id_status(&hello, carries_id(wire.certified.as_ref(), hello.cluster_id, hello.node_id), &known)?;
+        let version = check_hello(&hello, wire.cert_identity.as_ref(), local)?;
+        check_id_status(
+            &hello,
+            certifies_node_id(wire.cert_identity.as_ref(), hello.cluster_id, hello.node_id),
+            &known,
+        )?;
         Ok((hello, version))
     });
     let (hello, version) = match admitted {
         Ok(admitted) => admitted,
         Err(error) => {
-            refuse(wire, &error).await?;
+            send_refusal(wire, &error).await?;
             return Err(error);
         }
     };
@@ -498,30 +525,30 @@ pub(super) async fn server_handshake(
         epoch: local.epoch,
         greeting: greet(hello.node_id),
     };
-    send_frame(wire, Kind::Welcome, |out| welcome.encode(out)).await?;
-    wire.allow_frames_of(FRAME_BYTES_MAX);
+    send_frame(wire, FrameKind::Welcome, |out| welcome.encode(out)).await?;
+    wire.set_frame_bytes_max(FRAME_BYTES_MAX);
     let Hello { purpose, node_id, name, cluster_id, greeting, .. } = hello;
-    Ok((purpose, identity(wire, (node_id, name, cluster_id), greeting)))
+    Ok((purpose, peer_identity(wire, (node_id, name, cluster_id), greeting)))
 }
 
-async fn read_hello(wire: &mut Wire) -> Result<Hello, HandshakeError> {
+async fn read_hello(wire: &mut FramedConnection) -> Result<Hello, HandshakeError> {
     let frame = wire.next().await.map_err(HandshakeError::Receive)?;
-    if frame.kind != Kind::Hello {
-        return Err(unexpected(&frame, "Hello"));
+    if frame.kind != FrameKind::Hello {
+        return Err(unexpected_frame_error(&frame, "Hello"));
     }
     Hello::decode(&frame.payload).map_err(HandshakeError::Malformed)
 }
 
-async fn refuse(wire: &mut Wire, error: &HandshakeError) -> Result<(), HandshakeError> {
+async fn send_refusal(wire: &mut FramedConnection, error: &HandshakeError) -> Result<(), HandshakeError> {
     let refused = match error {
-        HandshakeError::RefusedLocally { code, text } => Refused { code: *code, text: text.clone() },
-        HandshakeError::Malformed(_) | HandshakeError::Unexpected { .. } => {
-            Refused { code: RefusedCode::Malformed, text: error.to_string() }
+        HandshakeError::RefusedLocally { code, text } => HandshakeRefusal { code: *code, text: text.clone() },
+        HandshakeError::Malformed(_) | HandshakeError::UnexpectedFrame { .. } => {
+            HandshakeRefusal { code: RefusedCode::Malformed, text: error.to_string() }
         }
         // The client already refused, or cannot be reached.
-        HandshakeError::Receive(_) | HandshakeError::Send(_) | HandshakeError::Refused { .. } => return Ok(()),
+        HandshakeError::Receive(_) | HandshakeError::Send(_) | HandshakeError::RefusedByPeer { .. } => return Ok(()),
     };
-    send_frame(wire, Kind::Refused, |out| refused.encode(out)).await?;
+    send_frame(wire, FrameKind::Refused, |out| refused.encode(out)).await?;
     wire.close().await.map_err(HandshakeError::Send)
 }
 
@@ -532,39 +559,39 @@ fn check_hello(hello: &Hello, certified: Option<&CertIdentity>, local: &LocalIde
             "the connecting node supports protocol versions {low} to {high}, this node {VERSION_MIN} to {VERSION_MAX}; \
              upgrade the older one"
         );
-        local_refusal(RefusedCode::Version, text)
+        local_refusal(RefusedCode::NoCommonVersion, text)
     })?;
-    check_name(certified, Some(&hello.name))?;
-    check_member(certified, hello.cluster_id, hello.node_id)?;
+    check_certified_name(certified, Some(&hello.name))?;
+    check_certified_member(certified, hello.cluster_id, hello.node_id)?;
     if hello.name == local.name || (hello.node_id == local.node_id && hello.node_id != 0) {
         let text = format!(
             "both sides are node {:?} (node {}): the address is the node's own, or two nodes have the same name",
             local.name, local.node_id
         );
-        return Err(local_refusal(RefusedCode::Yourself, text));
+        return Err(local_refusal(RefusedCode::SameIdentity, text));
     }
     // Nodes that are in no cluster may only agree on which of them forms one.
-    if local.cluster_id.is_none() && hello.purpose != Purpose::Join {
+    if local.cluster_id.is_none() && hello.purpose != ConnectionPurpose::Join {
         let text = format!("node {:?} is not a member of a cluster yet", local.name);
-        return Err(local_refusal(RefusedCode::NotMember, text));
+        return Err(local_refusal(RefusedCode::ServerNotMember, text));
     }
     let newcomer = hello.cluster_id == [0; 16];
-    if newcomer && hello.purpose != Purpose::Join {
+    if newcomer && hello.purpose != ConnectionPurpose::Join {
         let text = "the connecting node is not in a cluster, so it may only join one".to_owned();
-        return Err(local_refusal(RefusedCode::Cluster, text));
+        return Err(local_refusal(RefusedCode::WrongCluster, text));
     }
     if !newcomer {
-        check_cluster(local.cluster_id, hello.cluster_id)?;
+        check_same_cluster(local.cluster_id, hello.cluster_id)?;
     }
     if !newcomer && local.cluster_id.is_some() {
         check_epoch(local.epoch, hello.epoch)?;
     }
     if !newcomer && hello.node_id == 0 {
-        return Err(local_refusal(RefusedCode::NodeId, "a member has a node id".to_owned()));
+        return Err(local_refusal(RefusedCode::WrongNodeId, "a member has a node id".to_owned()));
     }
     if hello.expected_node_id != 0 && hello.expected_node_id != local.node_id {
         let text = format!("the connection is for node {}, but this is node {}", hello.expected_node_id, local.node_id);
-        return Err(local_refusal(RefusedCode::NodeId, text));
+        return Err(local_refusal(RefusedCode::WrongNodeId, text));
     }
     Ok(version)
 }
@@ -580,12 +607,12 @@ fn check_id_status(hello: &Hello, is_proven: bool, known: &impl Fn(u64) -> NodeI
                 "node {} was removed from the cluster; to join again, start it with an empty data directory",
                 hello.node_id
             );
-            Err(local_refusal(RefusedCode::Retired, text))
+            Err(local_refusal(RefusedCode::NodeIdRetired, text))
         }
         // A node that has proven its id may have been renamed since.
         NodeIdStatus::Member { name } if name != hello.name && !is_proven => {
             let text = format!("node {} of this cluster is called {name:?}, not {:?}", hello.node_id, hello.name);
-            Err(local_refusal(RefusedCode::Name, text))
+            Err(local_refusal(RefusedCode::WrongName, text))
         }
         NodeIdStatus::Member { .. } | NodeIdStatus::Unknown => Ok(()),
     }

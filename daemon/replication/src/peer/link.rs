@@ -1,9 +1,9 @@
 //! A connection that carries one request at a time. It is opened when it is needed, and again after it broke.
 
 use super::frame::{self, Frame, FrameError};
-use super::handshake::{ConnectError, Dialer, PeerIdentity, Target};
-use super::protocol::{Kind, Purpose};
-use super::stream::Wire;
+use super::handshake::{ConnectError, DialTarget, Dialer, PeerIdentity};
+use super::protocol::{ConnectionPurpose, FrameKind};
+use super::stream::FramedConnection;
 use bytes::Bytes;
 use std::io;
 use std::ops::Range;
@@ -14,36 +14,36 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 /// With this many overdue responses the connection is replaced, even if TCP considers it healthy.
-const OVERDUE_MAX: u64 = 64;
+const OVERDUE_RESPONSES_MAX: u64 = 64;
 /// How often a heartbeat is repeated while it has no response. That covers one lease.
-const REPEATS_MAX: u64 = 4;
+const HEARTBEAT_REPEATS_MAX: u64 = 4;
 
 /// The task tracker, stop signal and runtime for the tasks of this module.
 #[derive(Debug, Clone)]
-pub(super) struct Tasks {
+pub(super) struct TaskSpawner {
     pub(super) tracker: TaskTracker,
     pub(super) stop: CancellationToken,
     /// The runtime of Raft. Its connections run there, whichever runtime uses them.
-    pub(super) runtime: Handle,
+    pub(super) raft_runtime: Handle,
     /// The runtime that answers clients. It also sends requests to other members, most of which a client waits for. They are answered on the
     /// runtime of Raft, which is never busy with the reads of other clients.
-    pub(super) requests: Handle,
+    pub(super) request_runtime: Handle,
 }
 
-type DialResult = Result<(Wire, PeerIdentity), ConnectError>;
+type DialResult = Result<(FramedConnection, PeerIdentity), ConnectError>;
 
 /// A connection to one node for one purpose, with one request at a time.
 #[derive(Debug)]
 pub(super) struct Link {
     dialer: Dialer,
-    tasks: Tasks,
-    target: Target,
-    purpose: Purpose,
-    state: State,
+    spawner: TaskSpawner,
+    target: DialTarget,
+    purpose: ConnectionPurpose,
+    state: LinkState,
 }
 
 #[derive(Debug)]
-enum State {
+enum LinkState {
     Idle,
     /// A task is connecting. With high latency an attempt takes longer than a heartbeat, so it must outlive the request that began it.
     Connecting(AbortOnDropHandle<DialResult>),
@@ -52,12 +52,12 @@ enum State {
 
 #[derive(Debug)]
 struct OpenLink {
-    wire: Wire,
-    out: Vec<u8>,
-    last_id: u64,
-    answered_id: u64,
+    wire: FramedConnection,
+    send_buffer: Vec<u8>,
+    last_request_id: u64,
+    last_response_id: u64,
     /// Whether a frame is only half written. Remains true after a request was dropped while it was written.
-    writing: bool,
+    is_frame_half_written: bool,
 }
 
 /// The reason why a request got no response.
@@ -66,9 +66,9 @@ pub(super) enum LinkError {
     #[error("not connected")]
     Connect(#[source] ConnectError),
     #[error("not connected yet after {waited_ms} ms")]
-    Connecting { waited_ms: u128 },
+    StillConnecting { waited_ms: u128 },
     #[error("the task that connects ended early: {0}")]
-    Stopped(String),
+    ConnectTaskEnded(String),
     #[error("send the request")]
     Send(#[source] io::Error),
     #[error("receive the response")]
@@ -76,19 +76,19 @@ pub(super) enum LinkError {
     #[error("no response after {waited_ms} ms")]
     TimedOut { waited_ms: u128 },
     #[error("the request does not fit a frame")]
-    TooLong(#[source] frame::TooLong),
+    RequestTooLong(#[source] frame::MessageTooLong),
     #[error("the peer failed: {0}")]
-    Failed(String),
+    PeerFailed(String),
     #[error("the peer sent the unexpected response {0}")]
     UnexpectedFrame(String),
 }
 
 impl Link {
-    pub(super) fn new(dialer: Dialer, tasks: Tasks, target: Target, purpose: Purpose) -> Link {
-        Link { dialer, tasks, target, purpose, state: State::Idle }
+    pub(super) fn new(dialer: Dialer, spawner: TaskSpawner, target: DialTarget, purpose: ConnectionPurpose) -> Link {
+        Link { dialer, spawner, target, purpose, state: LinkState::Idle }
     }
 
-    pub(super) fn target(&self) -> &Target {
+    pub(super) fn target(&self) -> &DialTarget {
         &self.target
     }
 
@@ -96,18 +96,18 @@ impl Link {
     /// once more: Raft's requests may arrive twice. The future may be dropped at any time.
     pub(super) async fn call(
         &mut self,
-        kind: Kind,
+        kind: FrameKind,
         payload: impl FnMut(&mut Vec<u8>),
         limit: Duration,
     ) -> Result<Bytes, LinkError> {
-        self.call_repeating(kind, payload, limit, limit).await
+        self.call_with_resends(kind, payload, limit, limit).await
     }
 
     /// Like [`Link::call`], but sends the request again after each `interval` without a response, and returns the first response to any of
     /// the copies. TCP notices a lost packet at the next one, and otherwise only after 200 ms or more.
-    pub(super) async fn call_repeating(
+    pub(super) async fn call_with_resends(
         &mut self,
-        kind: Kind,
+        kind: FrameKind,
         mut payload: impl FnMut(&mut Vec<u8>),
         interval: Duration,
         limit: Duration,
@@ -116,13 +116,13 @@ impl Link {
         let deadline = start + limit;
         loop {
             let kept = self.is_open();
-            let open = self.open(start, deadline).await?;
+            let open = self.ensure_open(start, deadline).await?;
             match open.exchange(kind, &mut payload, interval, start..deadline).await {
                 Ok(response) => return response_payload(response),
                 // The connection itself is sound: a late response is skipped when it arrives.
-                Err(error @ (LinkError::TimedOut { .. } | LinkError::TooLong(_))) => return Err(error),
+                Err(error @ (LinkError::TimedOut { .. } | LinkError::RequestTooLong(_))) => return Err(error),
                 Err(error) => {
-                    self.state = State::Idle;
+                    self.state = LinkState::Idle;
                     if !kept {
                         return Err(error);
                     }
@@ -134,72 +134,82 @@ impl Link {
     /// Returns whether the connection is open and can be reused.
     fn is_open(&self) -> bool {
         match &self.state {
-            State::Open(open) => !open.writing && open.last_id - open.answered_id < OVERDUE_MAX,
-            State::Idle | State::Connecting(_) => false,
+            LinkState::Open(open) => {
+                !open.is_frame_half_written && open.last_request_id - open.last_response_id < OVERDUE_RESPONSES_MAX
+            }
+            LinkState::Idle | LinkState::Connecting(_) => false,
         }
     }
 
-    async fn open(&mut self, start: Instant, deadline: Instant) -> Result<&mut OpenLink, LinkError> {
+    async fn ensure_open(&mut self, start: Instant, deadline: Instant) -> Result<&mut OpenLink, LinkError> {
         if !self.is_open() {
             self.connect(start, deadline).await?;
         }
         match &mut self.state {
-            State::Open(open) => Ok(open),
-            State::Idle | State::Connecting(_) => unreachable!("connected just now"),
+            LinkState::Open(open) => Ok(open),
+            LinkState::Idle | LinkState::Connecting(_) => unreachable!("connected just now"),
         }
     }
 
     async fn connect(&mut self, start: Instant, deadline: Instant) -> Result<(), LinkError> {
-        if !matches!(self.state, State::Connecting(_)) {
-            self.state = State::Connecting(self.start_connecting());
+        if !matches!(self.state, LinkState::Connecting(_)) {
+            self.state = LinkState::Connecting(self.start_connecting());
         }
-        let State::Connecting(task) = &mut self.state else { unreachable!("set just now") };
+        let LinkState::Connecting(task) = &mut self.state else { unreachable!("set just now") };
         let dialed = timeout_at(deadline, task).await;
-        let dialed = dialed.map_err(|_| LinkError::Connecting { waited_ms: start.elapsed().as_millis() })?;
-        self.state = State::Idle;
-        let (wire, _) = dialed.map_err(|error| LinkError::Stopped(error.to_string()))?.map_err(LinkError::Connect)?;
-        self.state = State::Open(Box::new(OpenLink::new(wire)));
+        let dialed = dialed.map_err(|_| LinkError::StillConnecting { waited_ms: start.elapsed().as_millis() })?;
+        self.state = LinkState::Idle;
+        let (wire, _) =
+            dialed.map_err(|error| LinkError::ConnectTaskEnded(error.to_string()))?.map_err(LinkError::Connect)?;
+        self.state = LinkState::Open(Box::new(OpenLink::new(wire)));
         Ok(())
     }
 
     fn start_connecting(&self) -> AbortOnDropHandle<DialResult> {
         let (dialer, target, purpose) = (self.dialer.clone(), self.target.clone(), self.purpose);
-        let stop = self.tasks.stop.clone();
+        let stop = self.spawner.stop.clone();
         let dial = async move {
             tokio::select! {
                 () = stop.cancelled() => Err(ConnectError::Stopping),
                 dialed = dialer.dial(&target, purpose) => dialed,
             }
         };
-        AbortOnDropHandle::new(self.tasks.tracker.spawn_on(dial, &self.tasks.runtime))
+        AbortOnDropHandle::new(self.spawner.tracker.spawn_on(dial, &self.spawner.raft_runtime))
     }
 }
 
 impl OpenLink {
-    fn new(wire: Wire) -> OpenLink {
-        OpenLink { wire, out: Vec::new(), last_id: 0, answered_id: 0, writing: false }
+    fn new(wire: FramedConnection) -> OpenLink {
+        OpenLink {
+            wire,
+            send_buffer: Vec::new(),
+            last_request_id: 0,
+            last_response_id: 0,
+            is_frame_half_written: false,
+        }
     }
 
     async fn exchange(
         &mut self,
-        kind: Kind,
+        kind: FrameKind,
         payload: &mut impl FnMut(&mut Vec<u8>),
         interval: Duration,
         time: Range<Instant>,
     ) -> Result<Frame, LinkError> {
         let timed_out = |_| LinkError::TimedOut { waited_ms: time.start.elapsed().as_millis() };
-        let first_id = self.last_id + 1;
+        let first_id = self.last_request_id + 1;
         loop {
-            frame::reset(&mut self.out);
-            frame::put(&mut self.out, kind, self.last_id + 1, &mut *payload).map_err(LinkError::TooLong)?;
-            self.last_id += 1;
-            self.writing = true;
-            let sent = timeout_at(time.end, self.wire.send(&self.out)).await.map_err(timed_out)?;
+            frame::clear_and_shrink(&mut self.send_buffer);
+            frame::encode_into(&mut self.send_buffer, kind, self.last_request_id + 1, &mut *payload)
+                .map_err(LinkError::RequestTooLong)?;
+            self.last_request_id += 1;
+            self.is_frame_half_written = true;
+            let sent = timeout_at(time.end, self.wire.send(&self.send_buffer)).await.map_err(timed_out)?;
             sent.map_err(LinkError::Send)?;
-            self.writing = false;
-            let may_repeat = self.last_id - first_id < REPEATS_MAX;
+            self.is_frame_half_written = false;
+            let may_repeat = self.last_request_id - first_id < HEARTBEAT_REPEATS_MAX;
             let until = if may_repeat { time.end.min(Instant::now() + interval) } else { time.end };
-            match timeout_at(until, self.response_from(first_id)).await {
+            match timeout_at(until, self.read_response_since_id(first_id)).await {
                 Ok(response) => return response,
                 Err(elapsed) if until == time.end => return Err(timed_out(elapsed)),
                 Err(_elapsed) => {}
@@ -209,13 +219,13 @@ impl OpenLink {
 
     /// Returns the first response to a request with this id or a later one. A response to an earlier request proves nothing about the time
     /// since this call began, so it must not extend a lease.
-    async fn response_from(&mut self, first_id: u64) -> Result<Frame, LinkError> {
+    async fn read_response_since_id(&mut self, first_id: u64) -> Result<Frame, LinkError> {
         loop {
             let response = self.wire.next().await.map_err(LinkError::Receive)?;
-            if response.id <= self.answered_id || response.id > self.last_id {
+            if response.id <= self.last_response_id || response.id > self.last_request_id {
                 return Err(LinkError::UnexpectedFrame(format!("{:?} {}", response.kind, response.id)));
             }
-            self.answered_id = response.id;
+            self.last_response_id = response.id;
             if response.id >= first_id {
                 return Ok(response);
             }
@@ -225,8 +235,8 @@ impl OpenLink {
 
 fn response_payload(frame: Frame) -> Result<Bytes, LinkError> {
     match frame.kind {
-        Kind::Response => Ok(frame.payload),
-        Kind::Failed => Err(LinkError::Failed(String::from_utf8_lossy(&frame.payload).into_owned())),
+        FrameKind::Response => Ok(frame.payload),
+        FrameKind::Failed => Err(LinkError::PeerFailed(String::from_utf8_lossy(&frame.payload).into_owned())),
         other => Err(LinkError::UnexpectedFrame(format!("{other:?}"))),
     }
 }

@@ -11,23 +11,23 @@ use std::time::{Duration, Instant};
 const THROTTLE_PERIOD: Duration = Duration::from_secs(30);
 /// Number of messages that are remembered. When it is reached, all are forgotten, so further messages are logged: so many
 /// different ones are news in themselves.
-const REMEMBERED_MAX: usize = 256;
+const REMEMBERED_MESSAGES_MAX: usize = 256;
 
 /// The messages that were logged recently.
 #[derive(Debug, Default)]
 pub(super) struct LogThrottle {
-    logged_at: Mutex<HashMap<String, Instant>>,
+    logged_at_by_message: Mutex<HashMap<String, Instant>>,
 }
 
 impl LogThrottle {
     /// Returns whether to log this message. If so, remembers it.
     pub(super) fn should_log(&self, peer: impl Display, text: &str, now: Instant) -> bool {
         let thing = format!("{peer}: {text}");
-        let mut message = lock(&self.logged_at);
+        let mut message = lock(&self.logged_at_by_message);
         if message.get(&thing).is_some_and(|at| now.duration_since(*at) < THROTTLE_PERIOD) {
             return false;
         }
-        if message.len() >= REMEMBERED_MAX {
+        if message.len() >= REMEMBERED_MESSAGES_MAX {
             message.clear();
         }
         message.insert(thing, now);

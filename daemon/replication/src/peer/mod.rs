@@ -27,14 +27,14 @@ mod stream;
 pub use client::PeerClient;
 pub use disk_state::DiskState;
 pub use disks::DiskStates;
-pub use enrol::{EnrolError, EnrolResponse, enrol, server_identity};
+pub use enrol::{EnrolError, EnrolResponse, enrol, fetch_server_identity};
 pub use frame::FrameError;
 pub use greeting::Greeting;
 pub use handshake::{ConnectError, HandshakeError, LocalIdentity, NodeIdStatus, PeerIdentity};
-pub use mux::{CallError, LostReason, NotSentReason};
+pub use mux::{CallError, NoResponseReason, NotSentReason};
 pub use pool::Pool;
-pub use probe::Probe;
-pub use protocol::{FRAME_BYTES_MAX, Purpose, RefusedCode};
+pub use probe::HealthProbeLink;
+pub use protocol::{ConnectionPurpose, FRAME_BYTES_MAX, RefusedCode};
 pub use server::{AGENT_HANDSHAKES_MAX, Limits, serve};
 pub use stream::{AgentConnection, Encryption, Transport};
 
@@ -61,7 +61,7 @@ pub enum QuorumStatus {
 /// Handles the requests of peers. An `Err` is sent to the caller as a text.
 pub trait PeerHandler: Send + Sync + 'static {
     /// Returns the identity of this node. Called once for each connection.
-    fn local(&self) -> LocalIdentity;
+    fn local_identity(&self) -> LocalIdentity;
 
     /// Returns the fields that this node sends on each connection that it accepts.
     fn greeting(&self) -> Greeting {
@@ -69,7 +69,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     }
 
     /// Returns the disk states that this node remembers of the others; `None` before it is a member.
-    fn disks(&self) -> Option<&DiskStates> {
+    fn disk_states(&self) -> Option<&DiskStates> {
         None
     }
 
@@ -95,7 +95,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn snapshot_dir(&self) -> PathBuf;
 
     /// Installs a complete snapshot, which was verified and synced to disk. The handler owns the file from now on; on `Err` it is deleted.
-    fn snapshot(
+    fn install_snapshot(
         &self,
         vote: Vote,
         meta: SnapshotMeta,
@@ -103,10 +103,10 @@ pub trait PeerHandler: Send + Sync + 'static {
     ) -> impl Future<Output = Result<SnapshotResponse, String>> + Send;
 
     /// Answers a member's request. Many run at the same time. The future is dropped when the connection breaks.
-    fn forward(&self, from: PeerIdentity, request: Bytes) -> impl Future<Output = Bytes> + Send;
+    fn handle_member_request(&self, from: PeerIdentity, request: Bytes) -> impl Future<Output = Bytes> + Send;
 
     /// Answers a request of a node that wants to become a member.
-    fn join(&self, from: PeerIdentity, request: Bytes) -> impl Future<Output = Bytes> + Send;
+    fn handle_join(&self, from: PeerIdentity, request: Bytes) -> impl Future<Output = Bytes> + Send;
 
     /// Returns whether a node without a certificate at this address may ask to join. Called before any costly step.
     fn may_enrol(&self, from: IpAddr) -> bool;
@@ -126,5 +126,5 @@ pub trait PeerHandler: Send + Sync + 'static {
 
     /// Answers the request of a node without a certificate. Nothing is known about it except what the request proves, and a proof
     /// is valid only for the exporter of this connection.
-    fn enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> impl Future<Output = Bytes> + Send;
+    fn handle_enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> impl Future<Output = Bytes> + Send;
 }

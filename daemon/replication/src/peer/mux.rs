@@ -4,10 +4,10 @@
 //! atomic flag decides whether the writer or a caller that gives up comes first: a request given up while it is queued is never sent.
 
 use super::frame::{self, FrameError};
-use super::handshake::{ConnectError, Dialer, Target};
-use super::link::Tasks;
-use super::protocol::{FRAME_BYTES_MAX, Kind, Purpose};
-use super::stream::{FrameReader, Stream};
+use super::handshake::{ConnectError, DialTarget, Dialer};
+use super::link::TaskSpawner;
+use super::protocol::{ConnectionPurpose, FRAME_BYTES_MAX, FrameKind};
+use super::stream::{FrameReader, MaybeTlsStream};
 use crate::metrics::{GaugeGuard, PeerMetrics};
 use crate::telemetry::chain;
 use bytes::Bytes;
@@ -24,13 +24,13 @@ use tracing::{debug, info};
 /// Longest request: the longest frame without its kind and the longest id.
 const REQUEST_BYTES_MAX: usize = FRAME_BYTES_MAX - 11;
 /// Number of requests that wait for the writer. When the queue is full, callers wait.
-const QUEUE_MAX: usize = 4096;
+const QUEUED_REQUESTS_MAX: usize = 4096;
 /// Requests are collected into one write up to this size.
-const COALESCE_BYTES: usize = 256 << 10;
+const COALESCED_WRITE_BYTES: usize = 256 << 10;
 /// An unused connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a connection that takes no more requests is checked for unanswered ones.
-const DRAIN_INTERVAL: Duration = Duration::from_millis(100);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The reason why a request got no response.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -44,10 +44,10 @@ pub enum CallError {
     },
     /// The request was sent and may have been carried out. Its outcome is unknown.
     #[error("request to {peer} was sent but not answered; its outcome is unknown")]
-    Lost {
+    NoResponse {
         peer: String,
         #[source]
-        reason: LostReason,
+        reason: NoResponseReason,
     },
 }
 
@@ -59,45 +59,45 @@ pub enum NotSentReason {
     #[error("not sent within {waited_ms} ms")]
     TimedOut { waited_ms: u128 },
     #[error("it has {bytes} bytes, more than a message may have")]
-    TooLong { bytes: usize },
+    RequestTooLong { bytes: usize },
     #[error("the connection was closed before its turn came")]
-    Closed,
+    ConnectionClosed,
 }
 
 /// The reason why a request that was sent got no response.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum LostReason {
+pub enum NoResponseReason {
     #[error("{0}")]
-    Broken(String),
+    ConnectionBroken(String),
     #[error("no response within {waited_ms} ms")]
     TimedOut { waited_ms: u128 },
     #[error("the peer failed: {0}")]
-    Failed(String),
+    PeerFailed(String),
 }
 
 #[derive(Debug)]
-enum Failure {
+enum CallFailure {
     NotSent(NotSentReason),
-    Lost(LostReason),
+    NoResponse(NoResponseReason),
 }
 
-type Reply = oneshot::Sender<Result<Bytes, Failure>>;
+type ReplySender = oneshot::Sender<Result<Bytes, CallFailure>>;
 
 /// A queued request.
-struct Call {
+struct QueuedCall {
     id: u64,
     request: Bytes,
     /// Set by the writer, or by the caller when it gives up, whichever comes first.
-    claimed: Arc<AtomicBool>,
-    reply: Reply,
+    is_sent_or_cancelled: Arc<AtomicBool>,
+    reply: ReplySender,
 }
 
 /// Requests that were written and not answered yet.
 #[derive(Debug, Clone, Default)]
-struct Pending(Arc<Mutex<HashMap<u64, Reply>>>);
+struct PendingCalls(Arc<Mutex<HashMap<u64, ReplySender>>>);
 
-impl Pending {
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Reply>> {
+impl PendingCalls {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, ReplySender>> {
         lock(&self.0)
     }
 
@@ -108,13 +108,13 @@ impl Pending {
     fn fail_all(&self, text: &str) {
         let all = std::mem::take(&mut *self.lock());
         for (_, reply) in all {
-            reply_to(reply, Err(Failure::Lost(LostReason::Broken(text.to_owned()))));
+            reply_to(reply, Err(CallFailure::NoResponse(NoResponseReason::ConnectionBroken(text.to_owned()))));
         }
     }
 }
 
 /// Sends the result to the caller. If the caller has given up, the result is dropped.
-fn reply_to(reply: Reply, response: Result<Bytes, Failure>) {
+fn reply_to(reply: ReplySender, response: Result<Bytes, CallFailure>) {
     if reply.send(response).is_err() {
         debug!("a response arrived after its timeout");
     }
@@ -123,26 +123,26 @@ fn reply_to(reply: Reply, response: Result<Bytes, Failure>) {
 /// One shared connection. Its own task opens it, and ends after this is dropped and all requests are answered.
 #[derive(Debug)]
 pub(super) struct Mux {
-    target: Target,
-    queue: mpsc::Sender<Call>,
-    pending: Pending,
-    last_id: AtomicU64,
+    target: DialTarget,
+    queue: mpsc::Sender<QueuedCall>,
+    pending: PendingCalls,
+    last_request_id: AtomicU64,
     metrics: PeerMetrics,
 }
 
 impl Mux {
     /// Starts the task that connects.
-    pub(super) fn start(dialer: Dialer, target: Target, tasks: &Tasks) -> Mux {
-        let (queue, calls) = mpsc::channel(QUEUE_MAX);
-        let (pending, metrics) = (Pending::default(), dialer.metrics.clone());
-        let driver = Driver { dialer, target: target.clone(), calls, pending: pending.clone() };
+    pub(super) fn start(dialer: Dialer, target: DialTarget, tasks: &TaskSpawner) -> Mux {
+        let (queue, calls) = mpsc::channel(QUEUED_REQUESTS_MAX);
+        let (pending, metrics) = (PendingCalls::default(), dialer.metrics.clone());
+        let driver = ConnectionDriver { dialer, target: target.clone(), calls, pending: pending.clone() };
         let stop = tasks.stop.clone();
-        tasks.tracker.spawn_on(async move { driver.run(stop.cancelled_owned()).await }, &tasks.requests);
-        Mux { target, queue, pending, last_id: AtomicU64::new(0), metrics }
+        tasks.tracker.spawn_on(async move { driver.run(stop.cancelled_owned()).await }, &tasks.request_runtime);
+        Mux { target, queue, pending, last_request_id: AtomicU64::new(0), metrics }
     }
 
     /// Returns whether this connection is still usable and leads to that node.
-    pub(super) fn serves(&self, target: &Target) -> bool {
+    pub(super) fn is_usable_for(&self, target: &DialTarget) -> bool {
         self.target == *target && !self.queue.is_closed()
     }
 
@@ -150,35 +150,41 @@ impl Mux {
     /// discarded.
     pub(super) async fn call(&self, request: Bytes, start: Instant, deadline: Instant) -> Result<Bytes, CallError> {
         if request.len() > REQUEST_BYTES_MAX {
-            return Err(self.failed(Failure::NotSent(NotSentReason::TooLong { bytes: request.len() })));
+            return Err(self.call_error(CallFailure::NotSent(NotSentReason::RequestTooLong { bytes: request.len() })));
         }
-        let _counted = GaugeGuard::new(&self.metrics.calls_in_flight);
-        let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let _counted = GaugeGuard::new(&self.metrics.outgoing_in_flight);
+        let id = self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1;
         let (reply, response) = oneshot::channel();
-        let claimed = Arc::new(AtomicBool::new(false));
-        let waiting = CallGuard { id, claimed: Arc::clone(&claimed), pending: &self.pending };
-        let call = Call { id, request, claimed, reply };
+        let is_sent_or_cancelled = Arc::new(AtomicBool::new(false));
+        let waiting = CallGuard { id, is_sent_or_cancelled: Arc::clone(&is_sent_or_cancelled), pending: &self.pending };
+        let call = QueuedCall { id, request, is_sent_or_cancelled, reply };
         let waited_ms = || start.elapsed().as_millis();
         match timeout_at(deadline, self.queue.send(call)).await {
             Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(self.failed(Failure::NotSent(NotSentReason::Closed))),
-            Err(_) => return Err(self.failed(Failure::NotSent(NotSentReason::TimedOut { waited_ms: waited_ms() }))),
+            Ok(Err(_)) => return Err(self.call_error(CallFailure::NotSent(NotSentReason::ConnectionClosed))),
+            Err(_) => {
+                return Err(self.call_error(CallFailure::NotSent(NotSentReason::TimedOut { waited_ms: waited_ms() })));
+            }
         }
         let response = match timeout_at(deadline, response).await {
             Ok(Ok(response)) => response,
-            Ok(Err(_)) if waiting.give_up() => Err(Failure::NotSent(NotSentReason::Closed)),
-            Ok(Err(_)) => Err(Failure::Lost(LostReason::Broken("this node is stopping".to_owned()))),
-            Err(_) if waiting.give_up() => Err(Failure::NotSent(NotSentReason::TimedOut { waited_ms: waited_ms() })),
-            Err(_) => Err(Failure::Lost(LostReason::TimedOut { waited_ms: waited_ms() })),
+            Ok(Err(_)) if waiting.cancel_if_unsent() => Err(CallFailure::NotSent(NotSentReason::ConnectionClosed)),
+            Ok(Err(_)) => {
+                Err(CallFailure::NoResponse(NoResponseReason::ConnectionBroken("this node is stopping".to_owned())))
+            }
+            Err(_) if waiting.cancel_if_unsent() => {
+                Err(CallFailure::NotSent(NotSentReason::TimedOut { waited_ms: waited_ms() }))
+            }
+            Err(_) => Err(CallFailure::NoResponse(NoResponseReason::TimedOut { waited_ms: waited_ms() })),
         };
-        response.map_err(|failure| self.failed(failure))
+        response.map_err(|failure| self.call_error(failure))
     }
 
-    fn failed(&self, failure: Failure) -> CallError {
-        let peer = self.target.label();
+    fn call_error(&self, failure: CallFailure) -> CallError {
+        let peer = self.target.display_name();
         match failure {
-            Failure::NotSent(reason) => CallError::NotSent { peer, reason },
-            Failure::Lost(reason) => CallError::Lost { peer, reason },
+            CallFailure::NotSent(reason) => CallError::NotSent { peer, reason },
+            CallFailure::NoResponse(reason) => CallError::NoResponse { peer, reason },
         }
     }
 }
@@ -186,45 +192,45 @@ impl Mux {
 /// A caller that waits for a response. Dropping this removes its request from the pending ones.
 struct CallGuard<'a> {
     id: u64,
-    claimed: Arc<AtomicBool>,
-    pending: &'a Pending,
+    is_sent_or_cancelled: Arc<AtomicBool>,
+    pending: &'a PendingCalls,
 }
 
 impl CallGuard<'_> {
     /// Gives up the request. Returns true if it was not sent and will never be.
-    fn give_up(&self) -> bool {
-        !self.claimed.swap(true, Ordering::AcqRel)
+    fn cancel_if_unsent(&self) -> bool {
+        !self.is_sent_or_cancelled.swap(true, Ordering::AcqRel)
     }
 }
 
 impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         // An answered request is no longer in the table. One that was not written is not in the table either, and will never be.
-        if !self.give_up() {
+        if !self.cancel_if_unsent() {
             self.pending.lock().remove(&self.id);
         }
     }
 }
 
 /// The task that runs the connection of a `Mux`.
-struct Driver {
+struct ConnectionDriver {
     dialer: Dialer,
-    target: Target,
-    calls: mpsc::Receiver<Call>,
-    pending: Pending,
+    target: DialTarget,
+    calls: mpsc::Receiver<QueuedCall>,
+    pending: PendingCalls,
 }
 
-impl Driver {
+impl ConnectionDriver {
     async fn run(mut self, stopped: impl Future<Output = ()>) {
         let mut stopped = std::pin::pin!(stopped);
         let dialed = tokio::select! {
-            () = &mut stopped => return self.refuse_queued(&NotSentReason::Closed).await,
-            dialed = self.dialer.dial(&self.target, Purpose::Forward) => dialed,
+            () = &mut stopped => return self.refuse_queued(&NotSentReason::ConnectionClosed).await,
+            dialed = self.dialer.dial(&self.target, ConnectionPurpose::Forward) => dialed,
         };
         let (mut read, write) = match dialed {
             Ok((wire, _)) => wire.split(),
             Err(error) => {
-                let (peer, why) = (self.target.label(), chain(&error));
+                let (peer, why) = (self.target.display_name(), chain(&error));
                 if self.dialer.log_throttle.should_log(&peer, &why, Instant::now().into_std()) {
                     info!(peer, error = why, "peer not reached");
                 }
@@ -236,22 +242,26 @@ impl Driver {
             ended = write_calls(write, &mut self.calls, &self.pending) => ended,
             ended = read_responses(&mut read, &self.pending) => ended,
         };
-        debug!(peer = self.target.label(), reason = ended, "forward connection ended");
+        debug!(peer = self.target.display_name(), reason = ended, "forward connection ended");
         self.calls.close();
         self.pending.fail_all(&ended);
-        self.refuse_queued(&NotSentReason::Closed).await;
+        self.refuse_queued(&NotSentReason::ConnectionClosed).await;
     }
 
     async fn refuse_queued(&mut self, reason: &NotSentReason) {
         self.calls.close();
         while let Some(call) = self.calls.recv().await {
-            reply_to(call.reply, Err(Failure::NotSent(reason.clone())));
+            reply_to(call.reply, Err(CallFailure::NotSent(reason.clone())));
         }
     }
 }
 
 /// Writes requests as they arrive. Returns the reason why it ended.
-async fn write_calls(mut write: WriteHalf<Stream>, calls: &mut mpsc::Receiver<Call>, pending: &Pending) -> String {
+async fn write_calls(
+    mut write: WriteHalf<MaybeTlsStream>,
+    calls: &mut mpsc::Receiver<QueuedCall>,
+    pending: &PendingCalls,
+) -> String {
     let mut out = Vec::new();
     loop {
         let call = match timeout(IDLE_TIMEOUT, calls.recv()).await {
@@ -259,19 +269,19 @@ async fn write_calls(mut write: WriteHalf<Stream>, calls: &mut mpsc::Receiver<Ca
             Ok(None) => {
                 // The pool dropped this connection. Requests that were sent are still answered; each caller has its own time limit.
                 while !pending.is_empty() {
-                    sleep(DRAIN_INTERVAL).await;
+                    sleep(DRAIN_POLL_INTERVAL).await;
                 }
                 return "the connection is no longer needed".to_owned();
             }
             Err(_) if pending.is_empty() => return "the connection was idle".to_owned(),
             Err(_) => continue,
         };
-        frame::reset(&mut out);
-        put_call(&mut out, call, pending);
-        while out.len() < COALESCE_BYTES
+        frame::clear_and_shrink(&mut out);
+        register_and_encode_call(&mut out, call, pending);
+        while out.len() < COALESCED_WRITE_BYTES
             && let Ok(call) = calls.try_recv()
         {
-            put_call(&mut out, call, pending);
+            register_and_encode_call(&mut out, call, pending);
         }
         let written = async {
             write.write_all(&out).await?;
@@ -284,18 +294,18 @@ async fn write_calls(mut write: WriteHalf<Stream>, calls: &mut mpsc::Receiver<Ca
 }
 
 /// Enters the request into the table before it is marked as written: a caller that gives up after that finds it in the table.
-fn put_call(out: &mut Vec<u8>, call: Call, pending: &Pending) {
+fn register_and_encode_call(out: &mut Vec<u8>, call: QueuedCall, pending: &PendingCalls) {
     pending.lock().insert(call.id, call.reply);
-    if call.claimed.swap(true, Ordering::AcqRel) {
+    if call.is_sent_or_cancelled.swap(true, Ordering::AcqRel) {
         pending.lock().remove(&call.id);
         return;
     }
-    let put = frame::put(out, Kind::Forward, call.id, |out| out.extend_from_slice(&call.request));
+    let put = frame::encode_into(out, FrameKind::Forward, call.id, |out| out.extend_from_slice(&call.request));
     put.expect("its length was checked before it was queued");
 }
 
 /// Passes responses to their callers. Returns the reason why it ended.
-async fn read_responses(read: &mut FrameReader, pending: &Pending) -> String {
+async fn read_responses(read: &mut FrameReader, pending: &PendingCalls) -> String {
     loop {
         let frame = match read.next().await {
             Ok(frame) => frame,
@@ -303,10 +313,10 @@ async fn read_responses(read: &mut FrameReader, pending: &Pending) -> String {
             Err(error) => return chain(&error),
         };
         let response = match frame.kind {
-            Kind::Response => Ok(frame.payload),
-            Kind::Failed => {
+            FrameKind::Response => Ok(frame.payload),
+            FrameKind::Failed => {
                 let text = String::from_utf8_lossy(&frame.payload).into_owned();
-                Err(Failure::Lost(LostReason::Failed(text)))
+                Err(CallFailure::NoResponse(NoResponseReason::PeerFailed(text)))
             }
             other => return format!("the peer sent {other:?} on a forward connection"),
         };

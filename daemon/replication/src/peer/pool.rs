@@ -3,11 +3,11 @@
 use super::QuorumStatus;
 use super::disks::DiskStates;
 use super::frame;
-use super::handshake::{ConnectError, Dialer, LocalIdentity, PeerIdentity, Target};
-use super::link::{Link, Tasks};
-use super::mux::{CallError, LostReason, Mux, NotSentReason};
-use super::protocol::{Kind, Purpose};
-use super::stream::{Encryption, Transport, Wire};
+use super::handshake::{ConnectError, DialTarget, Dialer, LocalIdentity, PeerIdentity};
+use super::link::{Link, TaskSpawner};
+use super::mux::{CallError, Mux, NoResponseReason, NotSentReason};
+use super::protocol::{ConnectionPurpose, FrameKind};
+use super::stream::{Encryption, FramedConnection, Transport};
 use crate::metrics::PeerMetrics;
 use crate::raft_types::NodeInfo;
 use crate::storage::ElectionGrace;
@@ -29,27 +29,27 @@ use tokio_util::task::TaskTracker;
 /// Connects this node to all others. Implements openraft's `RaftNetworkFactory`. Cheap to clone; the connections end with the last clone.
 #[derive(Debug, Clone)]
 pub struct Pool {
-    shared: Arc<Shared>,
+    shared: Arc<PoolInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct PoolInner {
     dialer: Dialer,
-    tasks: Tasks,
-    forward: Mutex<HashMap<u64, Arc<Mux>>>,
+    spawner: TaskSpawner,
+    muxes_by_node: Mutex<HashMap<u64, Arc<Mux>>>,
     /// Vote connections that are not in use at the moment.
-    votes: Mutex<HashMap<u64, Link>>,
+    idle_vote_links: Mutex<HashMap<u64, Link>>,
     /// The highest commit index that was sent to any peer.
-    sent_commit: AtomicU64,
+    sent_commit_index: AtomicU64,
     /// Notified when a reader waits for the newest commit index on a follower.
-    urgent_commit: Notify,
+    commit_index_awaited: Notify,
     /// Whether this node leads without contact to a majority.
-    cut_off: AtomicBool,
+    is_leader_cut_off: AtomicBool,
     /// Index up to which entries are about to be purged. A follower that needs one of them gets a snapshot.
-    purge_floor: AtomicU64,
+    pending_purge_index: AtomicU64,
     addresses: ArcSwap<AddressBook>,
     /// Notified when the file of a snapshot may be damaged.
-    snapshot_suspect: Notify,
+    snapshot_maybe_damaged: Notify,
     _stop: DropGuard,
 }
 
@@ -71,50 +71,72 @@ impl MemberAddress {
 }
 
 impl Pool {
-    /// Creates a pool that connects as `local`. Its tasks run on the current runtime, whichever runtime uses the pool, and those that send
-    /// requests to other members on `requests`.
-    pub fn new(transport: Transport, local: LocalIdentity, metrics: PeerMetrics, requests: &Handle) -> Pool {
+    /// Creates a pool that connects as `local_identity`. Its tasks run on the current runtime, whichever runtime uses the pool, and those that send
+    /// requests to other members on `request_runtime`.
+    pub fn new(
+        transport: Transport,
+        local_identity: LocalIdentity,
+        metrics: PeerMetrics,
+        request_runtime: &Handle,
+    ) -> Pool {
         let stop = CancellationToken::new();
-        let (runtime, requests) = (Handle::current(), requests.clone());
-        let tasks = Tasks { tracker: TaskTracker::new(), stop: stop.clone(), runtime, requests };
-        let (forward, votes, sent_commit, cut_off, purge_floor, encryption, addresses, election_grace) =
-            Default::default();
-        let left_behind = watch::Sender::new(None);
-        let local = Arc::new(ArcSwap::from_pointee(local));
-        let (log_throttle, disks) = (Arc::default(), DiskStates::default());
-        let dialer = Dialer { transport, local, metrics, encryption, left_behind, log_throttle, disks, election_grace };
-        let _stop = stop.drop_guard();
-        let urgent_commit = Notify::new();
-        let snapshot_suspect = Notify::new();
-        let shared = Shared {
-            dialer,
-            tasks,
-            forward,
-            votes,
-            sent_commit,
-            urgent_commit,
-            cut_off,
-            purge_floor,
+        let (raft_runtime, request_runtime) = (Handle::current(), request_runtime.clone());
+        let spawner = TaskSpawner { tracker: TaskTracker::new(), stop: stop.clone(), raft_runtime, request_runtime };
+        let (
+            muxes_by_node,
+            idle_vote_links,
+            sent_commit_index,
+            is_leader_cut_off,
+            pending_purge_index,
+            encryption_by_node,
             addresses,
-            snapshot_suspect,
+            election_grace,
+        ) = Default::default();
+        let outdated_epoch_reason = watch::Sender::new(None);
+        let local_identity = Arc::new(ArcSwap::from_pointee(local_identity));
+        let (log_throttle, disk_states) = (Arc::default(), DiskStates::default());
+        let dialer = Dialer {
+            transport,
+            local_identity,
+            metrics,
+            encryption_by_node,
+            outdated_epoch_reason,
+            log_throttle,
+            disk_states,
+            election_grace,
+        };
+        let _stop = stop.drop_guard();
+        let commit_index_awaited = Notify::new();
+        let snapshot_maybe_damaged = Notify::new();
+        let shared = PoolInner {
+            dialer,
+            spawner,
+            muxes_by_node,
+            idle_vote_links,
+            sent_commit_index,
+            commit_index_awaited,
+            is_leader_cut_off,
+            pending_purge_index,
+            addresses,
+            snapshot_maybe_damaged,
             _stop,
         };
         Pool { shared: Arc::new(shared) }
     }
 
     /// Returns the identity that this node connects with.
-    pub fn local(&self) -> Arc<LocalIdentity> {
-        self.shared.dialer.local.load_full()
+    pub fn local_identity(&self) -> Arc<LocalIdentity> {
+        self.shared.dialer.local_identity.load_full()
     }
 
     /// Returns the runtime that sends requests to other members.
     pub fn request_runtime(&self) -> &Handle {
-        &self.shared.tasks.requests
+        &self.shared.spawner.request_runtime
     }
 
     /// Returns the disk states that this node remembers of the others.
-    pub fn disks(&self) -> &DiskStates {
-        &self.shared.dialer.disks
+    pub fn disk_states(&self) -> &DiskStates {
+        &self.shared.dialer.disk_states
     }
 
     /// Returns the metrics of the traffic between nodes.
@@ -123,26 +145,26 @@ impl Pool {
     }
 
     /// Sets the identity that this node connects with, after it became a member.
-    pub fn become_member(&self, local: LocalIdentity) {
-        self.shared.dialer.local.store(Arc::new(local));
+    pub fn set_member_identity(&self, local: LocalIdentity) {
+        self.shared.dialer.local_identity.store(Arc::new(local));
     }
 
     /// Waits until a member reports that the cluster was recovered without this node. Returns the member's message.
-    pub async fn left_behind(&self) -> String {
-        let mut left_behind = self.shared.dialer.left_behind.subscribe();
+    pub async fn until_epoch_outdated(&self) -> String {
+        let mut left_behind = self.shared.dialer.outdated_epoch_reason.subscribe();
         let why = left_behind.wait_for(Option::is_some).await.map(|why| why.clone());
         // `self` keeps the sender alive, so waiting does not fail.
         why.ok().flatten().unwrap_or_default()
     }
 
     /// Returns whether a member has reported that.
-    pub fn is_left_behind(&self) -> bool {
-        self.shared.dialer.left_behind.borrow().is_some()
+    pub fn is_epoch_outdated(&self) -> bool {
+        self.shared.dialer.outdated_epoch_reason.borrow().is_some()
     }
 
     /// Returns the encryption of the newest connection to that node; `None`: there was no connection.
     pub fn encryption(&self, node_id: u64) -> Option<Encryption> {
-        let encryption = lock(&self.shared.dialer.encryption);
+        let encryption = lock(&self.shared.dialer.encryption_by_node);
         encryption.get(&node_id).copied()
     }
 
@@ -157,101 +179,104 @@ impl Pool {
         let start = Instant::now();
         let deadline = start + timeout;
         let target = self.target(node_id, info);
-        match self.forward(&target).call(request.clone(), start, deadline).await {
+        match self.mux_for(&target).call(request.clone(), start, deadline).await {
             // The connection was closed just then, because it was idle or broken. Nothing was sent, so it is safe to try once more.
-            Err(CallError::NotSent { reason: NotSentReason::Closed, .. }) => {
-                self.forward(&target).call(request, start, deadline).await
+            Err(CallError::NotSent { reason: NotSentReason::ConnectionClosed, .. }) => {
+                self.mux_for(&target).call(request, start, deadline).await
             }
             response => response,
         }
     }
 
     /// Sends a request to join to the node at `address`, over a separate connection. Works without a membership.
-    pub async fn join(
+    pub async fn send_join_request(
         &self,
         address: &str,
         request: Bytes,
         timeout: Duration,
     ) -> Result<(PeerIdentity, Bytes), CallError> {
-        let target = Target { node_id: 0, name: None, address: address.to_owned() };
-        self.dial_and_call(&target, (Purpose::Join, Kind::Join), request, timeout).await
+        let target = DialTarget { node_id: 0, name: None, address: address.to_owned() };
+        self.dial_and_call(&target, (ConnectionPurpose::Join, FrameKind::Join), request, timeout).await
     }
 
     /// Like [`Pool::call`], but over a separate connection, and only to the address in `info`.
-    pub async fn call_dedicated(
+    pub async fn call_on_new_connection(
         &self,
         node_id: u64,
         info: &NodeInfo,
         request: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, CallError> {
-        let target = Target { node_id, name: Some(info.name.clone()), address: info.rpc.clone() };
-        let (_, response) = self.dial_and_call(&target, (Purpose::Forward, Kind::Forward), request, timeout).await?;
+        let target = DialTarget { node_id, name: Some(info.name.clone()), address: info.peer_address.clone() };
+        let (_, response) =
+            self.dial_and_call(&target, (ConnectionPurpose::Forward, FrameKind::Forward), request, timeout).await?;
         Ok(response)
     }
 
     /// Sends a request over a separate connection to the member at `address`, whichever member that is.
-    pub async fn call_at(
+    pub async fn call_address(
         &self,
         address: &str,
         request: Bytes,
         timeout: Duration,
     ) -> Result<(PeerIdentity, Bytes), CallError> {
-        let target = Target { node_id: 0, name: None, address: address.to_owned() };
-        self.dial_and_call(&target, (Purpose::Forward, Kind::Forward), request, timeout).await
+        let target = DialTarget { node_id: 0, name: None, address: address.to_owned() };
+        self.dial_and_call(&target, (ConnectionPurpose::Forward, FrameKind::Forward), request, timeout).await
     }
 
     async fn dial_and_call(
         &self,
-        target: &Target,
-        (purpose, kind): (Purpose, Kind),
+        target: &DialTarget,
+        (purpose, kind): (ConnectionPurpose, FrameKind),
         request: Bytes,
         timeout: Duration,
     ) -> Result<(PeerIdentity, Bytes), CallError> {
         let start = Instant::now();
         let deadline = start + timeout;
-        let not_sent = |reason| CallError::NotSent { peer: target.label(), reason };
+        let not_sent = |reason| CallError::NotSent { peer: target.display_name(), reason };
         let mut out = Vec::new();
-        let put = frame::put(&mut out, kind, 1, |out| out.extend_from_slice(&request));
-        put.map_err(|error| not_sent(NotSentReason::TooLong { bytes: error.bytes }))?;
+        let put = frame::encode_into(&mut out, kind, 1, |out| out.extend_from_slice(&request));
+        put.map_err(|error| not_sent(NotSentReason::RequestTooLong { bytes: error.bytes }))?;
         let waited_ms = || start.elapsed().as_millis();
         let dialed = timeout_at(deadline, self.shared.dialer.dial(target, purpose)).await;
         let dialed = dialed.map_err(|_| not_sent(NotSentReason::TimedOut { waited_ms: waited_ms() }))?;
         let (mut wire, peer) =
             dialed.map_err(|error: ConnectError| not_sent(NotSentReason::Connect(Arc::new(error))))?;
-        let requested = timeout_at(deadline, exchange(&mut wire, &out)).await;
-        let response = requested.unwrap_or_else(|_| Err(LostReason::TimedOut { waited_ms: waited_ms() }));
+        let requested = timeout_at(deadline, send_and_read_response(&mut wire, &out)).await;
+        let response = requested.unwrap_or_else(|_| Err(NoResponseReason::TimedOut { waited_ms: waited_ms() }));
         match response {
             Ok(response) => Ok((peer, response)),
-            Err(reason) => Err(CallError::Lost { peer: target.label(), reason }),
+            Err(reason) => Err(CallError::NoResponse { peer: target.display_name(), reason }),
         }
     }
 
     /// Updates the members. Connections to nodes that left or moved are closed once their pending requests are answered.
-    pub fn retain<'a>(&self, members: impl IntoIterator<Item = (u64, &'a NodeInfo)>) {
+    pub fn update_members<'a>(&self, members: impl IntoIterator<Item = (u64, &'a NodeInfo)>) {
         let members: Vec<(u64, &NodeInfo)> = members.into_iter().collect();
         self.shared.addresses.rcu(|book| {
             let place = |(id, info): &(u64, &NodeInfo)| {
-                let kept = book.get(id).filter(|place| place.in_membership == info.rpc);
+                let kept = book.get(id).filter(|place| place.in_membership == info.peer_address);
                 (
                     *id,
-                    kept.cloned().unwrap_or_else(|| MemberAddress { in_membership: info.rpc.clone(), announced: None }),
+                    kept.cloned()
+                        .unwrap_or_else(|| MemberAddress { in_membership: info.peer_address.clone(), announced: None }),
                 )
             };
             members.iter().map(place).collect::<AddressBook>()
         });
-        let targets: HashMap<u64, Target> = members.into_iter().map(|(id, info)| (id, self.target(id, info))).collect();
-        self.lock_forward().retain(|id, mux| targets.get(id).is_some_and(|target| mux.serves(target)));
-        self.lock_votes().retain(|id, link| targets.get(id) == Some(link.target()));
-        let mut encryption = lock(&self.shared.dialer.encryption);
+        let targets: HashMap<u64, DialTarget> =
+            members.into_iter().map(|(id, info)| (id, self.target(id, info))).collect();
+        self.lock_muxes().retain(|id, mux| targets.get(id).is_some_and(|target| mux.is_usable_for(target)));
+        self.lock_vote_links().retain(|id, link| targets.get(id) == Some(link.target()));
+        let mut encryption = lock(&self.shared.dialer.encryption_by_node);
         encryption.retain(|id, _| targets.contains_key(id));
         drop(encryption);
-        self.disks().retain(|id| targets.contains_key(&id));
+        self.disk_states().retain(|id| targets.contains_key(&id));
     }
 
     /// Records the address that a member reported for itself. It is used until the membership changes that member's address. Returns
     /// whether the address is new.
-    pub fn record_address(&self, node_id: u64, address: &str) -> bool {
+    pub fn record_announced_address(&self, node_id: u64, address: &str) -> bool {
         let news = self.shared.addresses.load().get(&node_id).is_some_and(|place| place.address() != address);
         self.shared.addresses.rcu(|book| {
             let mut book = AddressBook::clone(book);
@@ -270,49 +295,49 @@ impl Pool {
 
     /// Waits until a snapshot could not be read, or a member has refused it.
     pub async fn until_snapshot_suspect(&self) {
-        self.shared.snapshot_suspect.notified().await;
+        self.shared.snapshot_maybe_damaged.notified().await;
     }
 
     pub(super) fn mark_snapshot_suspect(&self) {
-        self.shared.snapshot_suspect.notify_one();
+        self.shared.snapshot_maybe_damaged.notify_one();
     }
 
     /// Closes all connections, and returns when all tasks have ended.
     pub async fn close(&self) {
-        self.shared.tasks.stop.cancel();
-        self.lock_forward().clear();
-        self.lock_votes().clear();
-        self.shared.tasks.tracker.close();
-        self.shared.tasks.tracker.wait().await;
+        self.shared.spawner.stop.cancel();
+        self.lock_muxes().clear();
+        self.lock_vote_links().clear();
+        self.shared.spawner.tracker.close();
+        self.shared.spawner.tracker.wait().await;
     }
 
     /// Returns the highest commit index that was sent to any peer: a follower of this node may already have applied up to it.
-    pub fn sent_commit(&self) -> u64 {
-        self.shared.sent_commit.load(Ordering::SeqCst)
+    pub fn sent_commit_index(&self) -> u64 {
+        self.shared.sent_commit_index.load(Ordering::SeqCst)
     }
 
     /// Records a commit index. Must be called before the index is sent.
     pub(super) fn record_sent_commit(&self, index: u64) {
-        self.shared.sent_commit.fetch_max(index, Ordering::SeqCst);
+        self.shared.sent_commit_index.fetch_max(index, Ordering::SeqCst);
     }
 
     /// Sends the newest commit index at once, because a follower has a reader that waits for it.
-    pub fn send_commit_now(&self) {
-        self.shared.urgent_commit.notify_waiters();
+    pub fn send_commit_index_now(&self) {
+        self.shared.commit_index_awaited.notify_waiters();
     }
 
-    /// Waits for the next call of [`Pool::send_commit_now`].
-    pub(super) async fn until_commit_urgent(&self) {
-        self.shared.urgent_commit.notified().await;
+    /// Waits for the next call of [`Pool::send_commit_index_now`].
+    pub(super) async fn until_commit_index_awaited(&self) {
+        self.shared.commit_index_awaited.notified().await;
     }
 
     /// Sets the standing that every append reports from now on.
     pub fn set_quorum_status(&self, standing: QuorumStatus) {
-        self.shared.cut_off.store(standing == QuorumStatus::CutOff, Ordering::Relaxed);
+        self.shared.is_leader_cut_off.store(standing == QuorumStatus::CutOff, Ordering::Relaxed);
     }
 
     pub(super) fn quorum_status(&self) -> QuorumStatus {
-        let cut_off = self.shared.cut_off.load(Ordering::Relaxed);
+        let cut_off = self.shared.is_leader_cut_off.load(Ordering::Relaxed);
         if cut_off { QuorumStatus::CutOff } else { QuorumStatus::Acknowledged }
     }
 
@@ -321,27 +346,27 @@ impl Pool {
         assert!(self.shared.dialer.election_grace.set(election_grace).is_ok(), "a node has one log");
     }
 
-    pub(super) fn allow_pre_vote(&self) -> Result<(), &'static str> {
-        self.shared.dialer.election_grace.get().map_or(Ok(()), ElectionGrace::allow_pre_vote)
+    pub(super) fn check_pre_vote_allowed(&self) -> Result<(), &'static str> {
+        self.shared.dialer.election_grace.get().map_or(Ok(()), ElectionGrace::check_pre_vote_allowed)
     }
 
     /// Stops sending entries up to this index, so that they can be purged.
-    pub fn set_purge_floor(&self, index: u64) {
-        self.shared.purge_floor.store(index, Ordering::Relaxed);
+    pub fn set_pending_purge_index(&self, index: u64) {
+        self.shared.pending_purge_index.store(index, Ordering::Relaxed);
     }
 
     /// Returns whether a follower whose log ends at `last` needs entries that are about to be purged.
     pub(super) fn needs_snapshot(&self, last: u64) -> bool {
-        last < self.shared.purge_floor.load(Ordering::Relaxed)
+        last < self.shared.pending_purge_index.load(Ordering::Relaxed)
     }
 
     pub(super) fn dialer(&self) -> &Dialer {
         &self.shared.dialer
     }
 
-    pub(super) fn link(&self, node_id: u64, info: &NodeInfo, purpose: Purpose) -> Link {
+    pub(super) fn new_link(&self, node_id: u64, info: &NodeInfo, purpose: ConnectionPurpose) -> Link {
         let shared = &self.shared;
-        Link::new(shared.dialer.clone(), shared.tasks.clone(), self.target(node_id, info), purpose)
+        Link::new(shared.dialer.clone(), shared.spawner.clone(), self.target(node_id, info), purpose)
     }
 
     /// Returns whether this connection leads to the node's current address.
@@ -350,57 +375,57 @@ impl Pool {
     }
 
     /// Returns the node with its current address. openraft keeps the address that the membership had when it first connected to the node.
-    fn target(&self, node_id: u64, info: &NodeInfo) -> Target {
+    fn target(&self, node_id: u64, info: &NodeInfo) -> DialTarget {
         let book = self.shared.addresses.load();
-        let address = book.get(&node_id).map_or(info.rpc.as_str(), MemberAddress::address);
-        Target { node_id, name: Some(info.name.clone()), address: address.to_owned() }
+        let address = book.get(&node_id).map_or(info.peer_address.as_str(), MemberAddress::address);
+        DialTarget { node_id, name: Some(info.name.clone()), address: address.to_owned() }
     }
 
     /// Takes the vote connection to that node until the result is dropped. If the connection is in use, creates another one.
-    pub(super) fn vote_link(&self, node_id: u64, info: &NodeInfo) -> BorrowedLink<'_> {
-        let kept = self.lock_votes().remove(&node_id).filter(|link| *link.target() == self.target(node_id, info));
-        let link = kept.unwrap_or_else(|| self.link(node_id, info, Purpose::Vote));
-        BorrowedLink { pool: self, node_id, link: Some(link) }
+    pub(super) fn borrow_vote_link(&self, node_id: u64, info: &NodeInfo) -> BorrowedVoteLink<'_> {
+        let kept = self.lock_vote_links().remove(&node_id).filter(|link| *link.target() == self.target(node_id, info));
+        let link = kept.unwrap_or_else(|| self.new_link(node_id, info, ConnectionPurpose::Vote));
+        BorrowedVoteLink { pool: self, node_id, link: Some(link) }
     }
 
-    fn forward(&self, target: &Target) -> Arc<Mux> {
-        let mut forward = self.lock_forward();
-        if let Some(mux) = forward.get(&target.node_id).filter(|mux| mux.serves(target)) {
+    fn mux_for(&self, target: &DialTarget) -> Arc<Mux> {
+        let mut forward = self.lock_muxes();
+        if let Some(mux) = forward.get(&target.node_id).filter(|mux| mux.is_usable_for(target)) {
             return Arc::clone(mux);
         }
-        let mux = Arc::new(Mux::start(self.shared.dialer.clone(), target.clone(), &self.shared.tasks));
+        let mux = Arc::new(Mux::start(self.shared.dialer.clone(), target.clone(), &self.shared.spawner));
         forward.insert(target.node_id, Arc::clone(&mux));
         mux
     }
 
-    fn lock_forward(&self) -> MutexGuard<'_, HashMap<u64, Arc<Mux>>> {
-        lock(&self.shared.forward)
+    fn lock_muxes(&self) -> MutexGuard<'_, HashMap<u64, Arc<Mux>>> {
+        lock(&self.shared.muxes_by_node)
     }
 
-    fn lock_votes(&self) -> MutexGuard<'_, HashMap<u64, Link>> {
-        lock(&self.shared.votes)
+    fn lock_vote_links(&self) -> MutexGuard<'_, HashMap<u64, Link>> {
+        lock(&self.shared.idle_vote_links)
     }
 }
 
-async fn exchange(wire: &mut Wire, request: &[u8]) -> Result<Bytes, LostReason> {
-    wire.send(request).await.map_err(|error| LostReason::Broken(chain(&error)))?;
-    let frame = wire.next().await.map_err(|error| LostReason::Broken(chain(&error)))?;
+async fn send_and_read_response(wire: &mut FramedConnection, request: &[u8]) -> Result<Bytes, NoResponseReason> {
+    wire.send(request).await.map_err(|error| NoResponseReason::ConnectionBroken(chain(&error)))?;
+    let frame = wire.next().await.map_err(|error| NoResponseReason::ConnectionBroken(chain(&error)))?;
     match frame.kind {
-        Kind::Response => Ok(frame.payload),
-        Kind::Failed => Err(LostReason::Failed(String::from_utf8_lossy(&frame.payload).into_owned())),
-        other => Err(LostReason::Broken(format!("the peer answered {other:?}"))),
+        FrameKind::Response => Ok(frame.payload),
+        FrameKind::Failed => Err(NoResponseReason::PeerFailed(String::from_utf8_lossy(&frame.payload).into_owned())),
+        other => Err(NoResponseReason::ConnectionBroken(format!("the peer answered {other:?}"))),
     }
 }
 
 /// A vote connection in use. It returns to the pool when it is dropped, even if the vote was given up.
 #[derive(Debug)]
-pub(super) struct BorrowedLink<'a> {
+pub(super) struct BorrowedVoteLink<'a> {
     pool: &'a Pool,
     node_id: u64,
     link: Option<Link>,
 }
 
-impl Deref for BorrowedLink<'_> {
+impl Deref for BorrowedVoteLink<'_> {
     type Target = Link;
 
     fn deref(&self) -> &Link {
@@ -408,16 +433,16 @@ impl Deref for BorrowedLink<'_> {
     }
 }
 
-impl DerefMut for BorrowedLink<'_> {
+impl DerefMut for BorrowedVoteLink<'_> {
     fn deref_mut(&mut self) -> &mut Link {
         self.link.as_mut().expect("only drop takes it")
     }
 }
 
-impl Drop for BorrowedLink<'_> {
+impl Drop for BorrowedVoteLink<'_> {
     fn drop(&mut self) {
         if let Some(link) = self.link.take() {
-            self.pool.lock_votes().insert(self.node_id, link);
+            self.pool.lock_vote_links().insert(self.node_id, link);
         }
     }
 }

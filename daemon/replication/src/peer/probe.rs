@@ -5,7 +5,7 @@
 
 use super::link::Link;
 use super::pool::Pool;
-use super::protocol::{Kind, Purpose};
+use super::protocol::{ConnectionPurpose, FrameKind};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
 use bytes::Bytes;
@@ -13,9 +13,9 @@ use std::time::Duration;
 
 /// A connection to one member. It is opened by the first request.
 #[derive(Debug, Default)]
-pub struct Probe(Option<Link>);
+pub struct HealthProbeLink(Option<Link>);
 
-impl Probe {
+impl HealthProbeLink {
     /// Sends a request that may arrive twice. Returns `None` if there is no response in time.
     pub async fn call(
         &mut self,
@@ -25,8 +25,8 @@ impl Probe {
         limit: Duration,
     ) -> Option<Bytes> {
         self.0.take_if(|link| !pool.is_link_current(link, node_id));
-        let link = self.0.get_or_insert_with(|| pool.link(node_id, info, Purpose::Forward));
-        let response = link.call(Kind::Forward, |out| out.extend_from_slice(request), limit).await;
+        let link = self.0.get_or_insert_with(|| pool.new_link(node_id, info, ConnectionPurpose::Forward));
+        let response = link.call(FrameKind::Forward, |out| out.extend_from_slice(request), limit).await;
         response.inspect_err(|error| tracing::debug!(node_id, error = chain(error), "a probe has failed")).ok()
     }
 }

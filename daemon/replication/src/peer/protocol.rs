@@ -44,7 +44,7 @@ pub(super) const SNAPSHOT_CHUNK_BYTES: u64 = 1 << 20;
 
 /// The kind of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FrameKind {
     Hello,
     Welcome,
     Refused,
@@ -67,46 +67,46 @@ pub(super) enum Kind {
     Working,
 }
 
-impl Kind {
-    pub(super) fn byte(self) -> u8 {
+impl FrameKind {
+    pub(super) fn to_byte(self) -> u8 {
         match self {
-            Kind::Hello => 0x01,
-            Kind::Welcome => 0x02,
-            Kind::Refused => 0x03,
-            Kind::Append => 0x10,
-            Kind::Vote => 0x11,
-            Kind::PreVote => 0x12,
-            Kind::TransferLeader => 0x13,
-            Kind::Forward => 0x14,
-            Kind::Join => 0x15,
-            Kind::Enrol => 0x16,
-            Kind::SnapshotBegin => 0x18,
-            Kind::SnapshotData => 0x19,
-            Kind::SnapshotEnd => 0x1a,
-            Kind::Response => 0x80,
-            Kind::Failed => 0x81,
-            Kind::Working => 0x82,
+            FrameKind::Hello => 0x01,
+            FrameKind::Welcome => 0x02,
+            FrameKind::Refused => 0x03,
+            FrameKind::Append => 0x10,
+            FrameKind::Vote => 0x11,
+            FrameKind::PreVote => 0x12,
+            FrameKind::TransferLeader => 0x13,
+            FrameKind::Forward => 0x14,
+            FrameKind::Join => 0x15,
+            FrameKind::Enrol => 0x16,
+            FrameKind::SnapshotBegin => 0x18,
+            FrameKind::SnapshotData => 0x19,
+            FrameKind::SnapshotEnd => 0x1a,
+            FrameKind::Response => 0x80,
+            FrameKind::Failed => 0x81,
+            FrameKind::Working => 0x82,
         }
     }
 
-    pub(super) fn from_byte(byte: u8) -> Option<Kind> {
+    pub(super) fn from_byte(byte: u8) -> Option<FrameKind> {
         Some(match byte {
-            0x01 => Kind::Hello,
-            0x02 => Kind::Welcome,
-            0x03 => Kind::Refused,
-            0x10 => Kind::Append,
-            0x11 => Kind::Vote,
-            0x12 => Kind::PreVote,
-            0x13 => Kind::TransferLeader,
-            0x14 => Kind::Forward,
-            0x15 => Kind::Join,
-            0x16 => Kind::Enrol,
-            0x18 => Kind::SnapshotBegin,
-            0x19 => Kind::SnapshotData,
-            0x1a => Kind::SnapshotEnd,
-            0x80 => Kind::Response,
-            0x81 => Kind::Failed,
-            0x82 => Kind::Working,
+            0x01 => FrameKind::Hello,
+            0x02 => FrameKind::Welcome,
+            0x03 => FrameKind::Refused,
+            0x10 => FrameKind::Append,
+            0x11 => FrameKind::Vote,
+            0x12 => FrameKind::PreVote,
+            0x13 => FrameKind::TransferLeader,
+            0x14 => FrameKind::Forward,
+            0x15 => FrameKind::Join,
+            0x16 => FrameKind::Enrol,
+            0x18 => FrameKind::SnapshotBegin,
+            0x19 => FrameKind::SnapshotData,
+            0x1a => FrameKind::SnapshotEnd,
+            0x80 => FrameKind::Response,
+            0x81 => FrameKind::Failed,
+            0x82 => FrameKind::Working,
             _ => return None,
         })
     }
@@ -114,7 +114,7 @@ impl Kind {
 
 /// The purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Purpose {
+pub enum ConnectionPurpose {
     Append,
     Vote,
     Snapshot,
@@ -122,37 +122,37 @@ pub enum Purpose {
     Join,
 }
 
-impl Purpose {
+impl ConnectionPurpose {
     /// Returns the name used in logs.
     pub fn as_str(self) -> &'static str {
         match self {
-            Purpose::Append => "append",
-            Purpose::Vote => "vote",
-            Purpose::Snapshot => "snapshot",
-            Purpose::Forward => "forward",
-            Purpose::Join => "join",
+            ConnectionPurpose::Append => "append",
+            ConnectionPurpose::Vote => "vote",
+            ConnectionPurpose::Snapshot => "snapshot",
+            ConnectionPurpose::Forward => "forward",
+            ConnectionPurpose::Join => "join",
         }
     }
 
-    fn byte(self) -> u8 {
+    fn to_byte(self) -> u8 {
         match self {
-            Purpose::Append => 1,
-            Purpose::Vote => 2,
-            Purpose::Snapshot => 3,
-            Purpose::Forward => 4,
-            Purpose::Join => 5,
+            ConnectionPurpose::Append => 1,
+            ConnectionPurpose::Vote => 2,
+            ConnectionPurpose::Snapshot => 3,
+            ConnectionPurpose::Forward => 4,
+            ConnectionPurpose::Join => 5,
         }
     }
 
-    fn from_byte(byte: u8) -> Result<Purpose, DecodeError> {
+    fn from_byte(byte: u8) -> Result<ConnectionPurpose, DecodeError> {
         Ok(match byte {
-            1 => Purpose::Append,
-            2 => Purpose::Vote,
-            3 => Purpose::Snapshot,
-            4 => Purpose::Forward,
-            5 => Purpose::Join,
+            1 => ConnectionPurpose::Append,
+            2 => ConnectionPurpose::Vote,
+            3 => ConnectionPurpose::Snapshot,
+            4 => ConnectionPurpose::Forward,
+            5 => ConnectionPurpose::Join,
             found => {
-                return Err(DecodeError::Unknown { what: "purpose", found: u64::from(found), known: 5 });
+                return Err(DecodeError::Unknown { what: "purpose", found: u64::from(found), known_max: 5 });
             }
         })
     }
@@ -162,62 +162,62 @@ impl Purpose {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusedCode {
     /// The nodes have no protocol version in common.
-    Version,
+    NoCommonVersion,
     /// The nodes belong to different clusters.
-    Cluster,
+    WrongCluster,
     /// The node at this address has another id than expected.
-    NodeId,
+    WrongNodeId,
     /// The name does not match: the certificate, the membership or the address belongs to another node.
-    Name,
+    WrongName,
     /// The node connected to itself, or both nodes have the same name or id.
-    Yourself,
+    SameIdentity,
     /// The server is not in a cluster yet.
-    NotMember,
+    ServerNotMember,
     /// The message cannot be decoded.
     Malformed,
     /// The cluster was recovered without the client, whose epoch is older.
-    Epoch,
+    ClientEpochOutdated,
     /// This node id was removed from the cluster for good.
-    Retired,
+    NodeIdRetired,
     /// The server itself has an older epoch than the client.
-    LeftBehind,
+    ServerEpochOutdated,
     /// The two nodes continue the cluster after different take-overs. Neither is the newer one, so neither stops.
-    Rival,
+    ConflictingEpochs,
     /// A code from a newer version.
     Other(u8),
 }
 
 impl RefusedCode {
-    fn byte(self) -> u8 {
+    fn to_byte(self) -> u8 {
         match self {
-            RefusedCode::Version => 1,
-            RefusedCode::Cluster => 2,
-            RefusedCode::NodeId => 3,
-            RefusedCode::Name => 4,
-            RefusedCode::Yourself => 5,
-            RefusedCode::NotMember => 6,
+            RefusedCode::NoCommonVersion => 1,
+            RefusedCode::WrongCluster => 2,
+            RefusedCode::WrongNodeId => 3,
+            RefusedCode::WrongName => 4,
+            RefusedCode::SameIdentity => 5,
+            RefusedCode::ServerNotMember => 6,
             RefusedCode::Malformed => 7,
-            RefusedCode::Epoch => 8,
-            RefusedCode::Retired => 9,
-            RefusedCode::LeftBehind => 10,
-            RefusedCode::Rival => 11,
+            RefusedCode::ClientEpochOutdated => 8,
+            RefusedCode::NodeIdRetired => 9,
+            RefusedCode::ServerEpochOutdated => 10,
+            RefusedCode::ConflictingEpochs => 11,
             RefusedCode::Other(byte) => byte,
         }
     }
 
     fn from_byte(byte: u8) -> RefusedCode {
         match byte {
-            1 => RefusedCode::Version,
-            2 => RefusedCode::Cluster,
-            3 => RefusedCode::NodeId,
-            4 => RefusedCode::Name,
-            5 => RefusedCode::Yourself,
-            6 => RefusedCode::NotMember,
+            1 => RefusedCode::NoCommonVersion,
+            2 => RefusedCode::WrongCluster,
+            3 => RefusedCode::WrongNodeId,
+            4 => RefusedCode::WrongName,
+            5 => RefusedCode::SameIdentity,
+            6 => RefusedCode::ServerNotMember,
             7 => RefusedCode::Malformed,
-            8 => RefusedCode::Epoch,
-            9 => RefusedCode::Retired,
-            10 => RefusedCode::LeftBehind,
-            11 => RefusedCode::Rival,
+            8 => RefusedCode::ClientEpochOutdated,
+            9 => RefusedCode::NodeIdRetired,
+            10 => RefusedCode::ServerEpochOutdated,
+            11 => RefusedCode::ConflictingEpochs,
             other => RefusedCode::Other(other),
         }
     }
@@ -228,7 +228,7 @@ impl RefusedCode {
 pub(super) struct Hello {
     pub(super) version_min: u8,
     pub(super) version_max: u8,
-    pub(super) purpose: Purpose,
+    pub(super) purpose: ConnectionPurpose,
     /// Cluster id; zero if the client is not a member yet, which only `Join` allows.
     pub(super) cluster_id: [u8; 16],
     pub(super) node_id: u64,
@@ -245,7 +245,7 @@ impl Hello {
         out.raw(&MAGIC);
         out.u8(self.version_min);
         out.u8(self.version_max);
-        out.u8(self.purpose.byte());
+        out.u8(self.purpose.to_byte());
         out.raw(&self.cluster_id);
         out.u64(self.node_id);
         out.str(&self.name);
@@ -262,12 +262,12 @@ impl Hello {
         Ok(Hello {
             version_min: from.u8("oldest version")?,
             version_max: from.u8("newest version")?,
-            purpose: Purpose::from_byte(from.u8("purpose")?)?,
+            purpose: ConnectionPurpose::from_byte(from.u8("purpose")?)?,
             cluster_id: from.array("cluster id")?,
             node_id: from.u64("node id")?,
             name: from.str("node name")?.to_owned(),
             expected_node_id: from.u64("expected node id")?,
-            epoch: epoch(&mut from)?,
+            epoch: decode_epoch(&mut from)?,
             greeting: Greeting::decode(&mut from)?,
         })
     }
@@ -280,7 +280,7 @@ impl Hello {
 }
 
 /// Decodes the epoch. Earlier versions do not send it; it is zero then.
-fn epoch(from: &mut Reader<'_>) -> Result<u32, DecodeError> {
+fn decode_epoch(from: &mut Reader<'_>) -> Result<u32, DecodeError> {
     if from.rest().is_empty() { Ok(0) } else { from.u32("epoch") }
 }
 
@@ -312,7 +312,7 @@ impl Welcome {
             cluster_id: from.array("cluster id")?,
             node_id: from.u64("node id")?,
             name: from.str("node name")?.to_owned(),
-            epoch: epoch(&mut from)?,
+            epoch: decode_epoch(&mut from)?,
             greeting: Greeting::decode(&mut from)?,
         })
     }
@@ -320,20 +320,20 @@ impl Welcome {
 
 /// The server's refusal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Refused {
+pub(super) struct HandshakeRefusal {
     pub(super) code: RefusedCode,
     pub(super) text: String,
 }
 
-impl Refused {
+impl HandshakeRefusal {
     pub(super) fn encode(&self, out: &mut Writer) {
-        out.u8(self.code.byte());
+        out.u8(self.code.to_byte());
         out.str(&self.text);
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Refused, DecodeError> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<HandshakeRefusal, DecodeError> {
         let mut from = Reader::new(bytes);
-        Ok(Refused { code: RefusedCode::from_byte(from.u8("code")?), text: from.str("text")?.to_owned() })
+        Ok(HandshakeRefusal { code: RefusedCode::from_byte(from.u8("code")?), text: from.str("text")?.to_owned() })
     }
 }
 
@@ -344,9 +344,9 @@ mod tests {
 
     #[test]
     fn frame_kinds_have_unique_bytes_and_round_trip() {
-        let known: Vec<Kind> = (0..=u8::MAX).filter_map(Kind::from_byte).collect();
+        let known: Vec<FrameKind> = (0..=u8::MAX).filter_map(FrameKind::from_byte).collect();
         assert_eq!(known.len(), 16);
-        known.iter().for_each(|kind| assert_eq!(Kind::from_byte(kind.byte()), Some(*kind)));
+        known.iter().for_each(|kind| assert_eq!(FrameKind::from_byte(kind.to_byte()), Some(*kind)));
     }
 
     #[test]
@@ -354,7 +354,7 @@ mod tests {
         let hello = |version_min, version_max| Hello {
             version_min,
             version_max,
-            purpose: Purpose::Join,
+            purpose: ConnectionPurpose::Join,
             cluster_id: [0; 16],
             node_id: 0,
             name: String::new(),
@@ -388,7 +388,7 @@ mod tests {
         hello.extend_from_slice(b"\x02\x04beta\x01\x03");
         let welcome = [&[1], [7; 16].as_slice(), b"\x01\x05alpha\x03"].concat();
         crate::mangled::fuzz(&[hello, welcome], |bytes| {
-            let _ = (Hello::decode(bytes), Welcome::decode(bytes), Refused::decode(bytes));
+            let _ = (Hello::decode(bytes), Welcome::decode(bytes), HandshakeRefusal::decode(bytes));
         });
     }
 
@@ -397,7 +397,7 @@ mod tests {
         fn handshake_messages_survive_the_wire(
             purpose in 1..=5u8, cluster_id: [u8; 16], node_id: u64, name in ".{0,40}", code: u8, version: u8, epoch: u32,
         ) {
-            let purpose = Purpose::from_byte(purpose).unwrap();
+            let purpose = ConnectionPurpose::from_byte(purpose).unwrap();
             let hello = Hello {
                 version_min: version, version_max: 9, purpose, cluster_id, node_id, name: name.clone(), expected_node_id: 7,
                 epoch, greeting: Greeting::default(),
@@ -410,15 +410,15 @@ mod tests {
             let mut out = Writer::new();
             welcome.encode(&mut out);
             prop_assert_eq!(Welcome::decode(&out.into_vec()).unwrap(), welcome);
-            let refused = Refused { code: RefusedCode::from_byte(code), text: name };
+            let refused = HandshakeRefusal { code: RefusedCode::from_byte(code), text: name };
             let mut out = Writer::new();
             refused.encode(&mut out);
-            prop_assert_eq!(Refused::decode(&out.into_vec()).unwrap(), refused);
+            prop_assert_eq!(HandshakeRefusal::decode(&out.into_vec()).unwrap(), refused);
         }
 
         #[test]
         fn random_bytes_are_an_error_never_a_panic(bytes: Vec<u8>) {
-            let _ = (Hello::decode(&bytes), Welcome::decode(&bytes), Refused::decode(&bytes));
+            let _ = (Hello::decode(&bytes), Welcome::decode(&bytes), HandshakeRefusal::decode(&bytes));
         }
     }
 }

@@ -10,20 +10,20 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 /// How long existing connections stay open after a node was removed.
-const CLOSE_DELAY: Duration = Duration::from_secs(2);
+const REMOVED_NODE_CLOSE_DELAY: Duration = Duration::from_secs(2);
 
 /// The connections of members that this node serves.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ServedConnections {
-    connections: Arc<Mutex<Connections>>,
+    connections: Arc<Mutex<ConnectionTable>>,
 }
 
 #[derive(Debug, Default)]
-struct Connections {
-    last: u64,
-    served: HashMap<u64, (u64, CancellationToken)>,
+struct ConnectionTable {
+    last_number: u64,
+    served_by_number: HashMap<u64, (u64, CancellationToken)>,
     /// Removed nodes that were still connected, and when that was first noticed. Never deleted, because node ids are not reused.
-    retired: HashMap<u64, Instant>,
+    removed_at_by_node: HashMap<u64, Instant>,
 }
 
 /// One such connection. It is no longer tracked after this is dropped.
@@ -32,43 +32,43 @@ pub(super) struct ServedConnection {
     registry: ServedConnections,
     number: u64,
     /// Cancelled when the connection must be closed.
-    pub(super) close: CancellationToken,
+    pub(super) close_signal: CancellationToken,
 }
 
 impl ServedConnections {
     /// Adds a connection of this node.
     pub(super) fn register(&self, node_id: u64) -> ServedConnection {
-        let close = CancellationToken::new();
+        let close_signal = CancellationToken::new();
         let mut connections = self.lock();
-        connections.last += 1;
-        let number = connections.last;
-        connections.served.insert(number, (node_id, close.clone()));
-        ServedConnection { registry: self.clone(), number, close }
+        connections.last_number += 1;
+        let number = connections.last_number;
+        connections.served_by_number.insert(number, (node_id, close_signal.clone()));
+        ServedConnection { registry: self.clone(), number, close_signal }
     }
 
     /// Returns the ids of the connected nodes.
-    pub(super) fn nodes(&self) -> BTreeSet<u64> {
-        self.lock().served.values().map(|(node_id, _)| *node_id).collect()
+    pub(super) fn connected_node_ids(&self) -> BTreeSet<u64> {
+        self.lock().served_by_number.values().map(|(node_id, _)| *node_id).collect()
     }
 
-    /// Reports that this node was removed. Closes all its connections once [`CLOSE_DELAY`] has passed since the first report, so the caller
+    /// Reports that this node was removed. Closes all its connections once [`REMOVED_NODE_CLOSE_DELAY`] has passed since the first report, so the caller
     /// has to repeat the report.
-    pub(super) fn retire(&self, node_id: u64, now: Instant) {
+    pub(super) fn close_removed_when_due(&self, node_id: u64, now: Instant) {
         let mut connections = self.lock();
-        let since = *connections.retired.entry(node_id).or_insert(now);
-        if now.saturating_duration_since(since) >= CLOSE_DELAY {
-            connections.served.values().filter(|(of, _)| *of == node_id).for_each(|(_, cut)| cut.cancel());
+        let since = *connections.removed_at_by_node.entry(node_id).or_insert(now);
+        if now.saturating_duration_since(since) >= REMOVED_NODE_CLOSE_DELAY {
+            connections.served_by_number.values().filter(|(of, _)| *of == node_id).for_each(|(_, cut)| cut.cancel());
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Connections> {
+    fn lock(&self) -> MutexGuard<'_, ConnectionTable> {
         lock(&self.connections)
     }
 }
 
 impl Drop for ServedConnection {
     fn drop(&mut self) {
-        self.registry.lock().served.remove(&self.number);
+        self.registry.lock().served_by_number.remove(&self.number);
     }
 }
 
@@ -80,17 +80,21 @@ mod tests {
     fn only_connections_of_a_retired_node_are_closed_after_the_delay() {
         let (present, now) = (ServedConnections::default(), Instant::now());
         let (first, second, other) = (present.register(2), present.register(2), present.register(3));
-        assert_eq!(present.nodes(), BTreeSet::from([2, 3]));
-        present.retire(2, now);
-        present.retire(2, now + CLOSE_DELAY / 2);
-        assert!(!first.close.is_cancelled(), "what it is passing on ends well");
-        present.retire(2, now + CLOSE_DELAY);
-        assert!(first.close.is_cancelled() && second.close.is_cancelled() && !other.close.is_cancelled());
+        assert_eq!(present.connected_node_ids(), BTreeSet::from([2, 3]));
+        present.close_removed_when_due(2, now);
+        present.close_removed_when_due(2, now + REMOVED_NODE_CLOSE_DELAY / 2);
+        assert!(!first.close_signal.is_cancelled(), "what it is passing on ends well");
+        present.close_removed_when_due(2, now + REMOVED_NODE_CLOSE_DELAY);
+        assert!(
+            first.close_signal.is_cancelled()
+                && second.close_signal.is_cancelled()
+                && !other.close_signal.is_cancelled()
+        );
         drop((first, second));
-        assert_eq!(present.nodes(), BTreeSet::from([3]));
+        assert_eq!(present.connected_node_ids(), BTreeSet::from([3]));
         // A connection whose handshake was under way when the node was removed.
         let late = present.register(2);
-        present.retire(2, now + CLOSE_DELAY * 2);
-        assert!(late.close.is_cancelled(), "there is one farewell for a node");
+        present.close_removed_when_due(2, now + REMOVED_NODE_CLOSE_DELAY * 2);
+        assert!(late.close_signal.is_cancelled(), "there is one farewell for a node");
     }
 }

@@ -10,10 +10,12 @@ use super::enrol::REQUEST_FRAME_BYTES_MAX;
 use super::frame::{self, Frame, FrameError};
 use super::handshake::{HandshakeError, NodeIdStatus, PeerIdentity, SERVER_TCP_TIMEOUT, server_handshake};
 use super::log_throttle::LogThrottle;
-use super::protocol::{HANDSHAKE_TIMEOUT, Kind, Purpose};
+use super::protocol::{ConnectionPurpose, FrameKind, HANDSHAKE_TIMEOUT};
 use super::served_connections::ServedConnections;
 use super::snapshot::{self, ReceiveError};
-use super::stream::{AgentConnection, Incoming, Stream, Transport, Wire, set_options};
+use super::stream::{
+    AgentConnection, FramedConnection, IncomingConnection, MaybeTlsStream, Transport, set_socket_options,
+};
 use crate::clock::slots::{ClientSlot, ClientSlots};
 use crate::metrics::{GaugeGuard, PeerMetrics};
 use crate::telemetry::chain;
@@ -36,28 +38,28 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long requests in progress may still be answered after the stop signal.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of requests in progress on one forward connection.
-const IN_FLIGHT_MAX: usize = 4096;
+const IN_FLIGHT_REQUESTS_MAX: usize = 4096;
 /// Total size of these requests, in units of 1 KiB.
 const IN_FLIGHT_KIB_MAX: u32 = 64 << 10;
 /// Connections without a certificate at a time, so that unknown clients cannot take the slots of members.
-const JOINERS_MAX: usize = 16;
+const JOIN_CONNECTIONS_MAX: usize = 16;
 /// Connections from one address whose handshake is not complete, so that a host that connects and sends nothing cannot keep the members out.
 /// A member opens four or five connections at once, and a few members may share an address.
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
 /// A new connection takes none of these slots while it is silent for this time. Hosts that share an address often share their processors,
 /// too, and then many of them connect long before they send.
-const DEFER_ACCEPT_S: usize = 1;
-const TOO_MANY_HANDSHAKES: &str = "too many connections from that address whose handshake is not done";
+const DEFER_ACCEPT_SECONDS: usize = 1;
+const HANDSHAKE_LIMIT_MESSAGE: &str = "too many connections from that address whose handshake is not done";
 /// Handshakes of agents, in all and from one address. They have slots of their own, because thousands of hosts connect when a
 /// server stops, just when the members need new connections. All of these handshakes end well within the second that a host waits.
 pub const AGENT_HANDSHAKES_MAX: usize = 512;
 const AGENT_HANDSHAKES_PER_ADDRESS_MAX: usize = 128;
 /// How often the connected nodes are checked for removed ones.
-const RETIRED_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const REMOVED_NODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time limit for the request of a node without a certificate: its response needs a log entry and a membership change.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Responses are combined into one write up to this size.
-const COALESCE_BYTES: usize = 256 << 10;
+const COALESCED_WRITE_BYTES: usize = 256 << 10;
 
 /// Limits of the peer listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +78,7 @@ impl Default for Limits {
 #[derive(Debug, thiserror::Error)]
 enum ConnectionError {
     #[error("set socket options")]
-    Options(#[source] io::Error),
+    SocketOptions(#[source] io::Error),
     #[error("no handshake within {} s", HANDSHAKE_TIMEOUT.as_secs())]
     HandshakeTimedOut,
     #[error("TLS")]
@@ -88,20 +90,20 @@ enum ConnectionError {
     #[error("send a response")]
     Send(#[source] io::Error),
     #[error("{found:?} on a connection for {purpose:?}")]
-    WrongKind { found: Kind, purpose: Purpose },
+    WrongFrameKind { found: FrameKind, purpose: ConnectionPurpose },
     #[error("{found:?} from a client without a certificate, which may only request to join")]
-    NotEnrol { found: Kind },
+    EnrolFrameExpected { found: FrameKind },
     #[error("node {node_id} was removed from the cluster")]
-    Retired { node_id: u64 },
+    NodeRemoved { node_id: u64 },
     #[error("receive a snapshot")]
-    Snapshot(#[source] ReceiveError),
+    ReceiveSnapshot(#[source] ReceiveError),
     #[error("a request's task failed: {0}")]
-    Task(String),
+    RequestTaskFailed(String),
 }
 
 impl ConnectionError {
     /// Returns whether the client tried something forbidden, and did not merely disconnect.
-    fn is_violation(&self) -> bool {
+    fn is_forbidden_attempt(&self) -> bool {
         match self {
             ConnectionError::Tls(error) => {
                 error.get_ref().is_some_and(|inner| inner.downcast_ref::<rustls::Error>().is_some())
@@ -109,15 +111,15 @@ impl ConnectionError {
             ConnectionError::Handshake(
                 HandshakeError::Receive(FrameError::Read(_) | FrameError::Closed) | HandshakeError::Send(_),
             ) => false,
-            ConnectionError::Handshake(_) | ConnectionError::NotEnrol { .. } => true,
-            ConnectionError::Options(_)
+            ConnectionError::Handshake(_) | ConnectionError::EnrolFrameExpected { .. } => true,
+            ConnectionError::SocketOptions(_)
             | ConnectionError::HandshakeTimedOut
             | ConnectionError::Receive(_)
             | ConnectionError::Send(_)
-            | ConnectionError::WrongKind { .. }
-            | ConnectionError::Retired { .. }
-            | ConnectionError::Snapshot(_)
-            | ConnectionError::Task(_) => false,
+            | ConnectionError::WrongFrameKind { .. }
+            | ConnectionError::NodeRemoved { .. }
+            | ConnectionError::ReceiveSnapshot(_)
+            | ConnectionError::RequestTaskFailed(_) => false,
         }
     }
 }
@@ -131,22 +133,22 @@ pub async fn serve<H: PeerHandler>(
     metrics: PeerMetrics,
     stop: CancellationToken,
 ) {
-    defer_accept(&listener, DEFER_ACCEPT_S);
+    defer_accept(&listener, DEFER_ACCEPT_SECONDS);
     let slots = Arc::new(Semaphore::new(limits.connections_max));
-    let joiners = Arc::new(Semaphore::new(JOINERS_MAX));
-    let quiet = Arc::new(LogThrottle::default());
+    let joiners = Arc::new(Semaphore::new(JOIN_CONNECTIONS_MAX));
+    let log_throttle = Arc::new(LogThrottle::default());
     let handshakes = ClientSlots::new(limits.connections_max, HANDSHAKES_PER_ADDRESS_MAX);
     let agents = ClientSlots::new(AGENT_HANDSHAKES_MAX, AGENT_HANDSHAKES_PER_ADDRESS_MAX);
-    let present = ServedConnections::default();
-    let mut look = interval(RETIRED_POLL_INTERVAL);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let served = ServedConnections::default();
+    let mut poll = interval(REMOVED_NODE_POLL_INTERVAL);
+    poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => break,
             accepted = listener.accept() => accepted,
-            _ = look.tick() => {
-                close_retired(handler.as_ref(), &present);
+            _ = poll.tick() => {
+                disconnect_removed_nodes(handler.as_ref(), &served);
                 continue;
             }
             Some(ended) = connections.join_next(), if !connections.is_empty() => {
@@ -159,28 +161,24 @@ pub async fn serve<H: PeerHandler>(
         match accepted {
             Ok((stream, address)) => match Arc::clone(&slots).try_acquire_owned() {
                 Ok(slot) => {
-                    let Some(stranger) = handshakes.try_acquire(address.ip()) else {
-                        metrics.refused.inc();
-                        if quiet.should_log(address.ip(), TOO_MANY_HANDSHAKES, Instant::now()) {
-                            warn!(peer = %address, error = TOO_MANY_HANDSHAKES, "peer connection refused");
+                    let Some(handshake) = handshakes.try_acquire(address.ip()) else {
+                        metrics.refused_connections.inc();
+                        if log_throttle.should_log(address.ip(), HANDSHAKE_LIMIT_MESSAGE, Instant::now()) {
+                            warn!(peer = %address, error = HANDSHAKE_LIMIT_MESSAGE, "peer connection refused");
                         }
                         continue;
                     };
-                    let connection = Connection {
+                    let connection = ConnectionServer {
                         transport: transport.clone(),
                         handler: Arc::clone(&handler),
                         metrics: metrics.clone(),
-                        log_throttle: Arc::clone(&quiet),
-                        joiners: Arc::clone(&joiners),
-                        agents: Arc::clone(&agents),
-                        served: present.clone(),
+                        log_throttle: Arc::clone(&log_throttle),
+                        joiner_slots: Arc::clone(&joiners),
+                        agent_handshake_slots: Arc::clone(&agents),
+                        served_connections: served.clone(),
                         stop: stop.clone(),
                     };
-                    connections.spawn(connection.run(
-                        stream,
-                        address,
-                        HeldSlots { slot: Some(slot), handshake: stranger },
-                    ));
+                    connections.spawn(connection.run(stream, address, HeldSlots { connection: Some(slot), handshake }));
                 }
                 Err(_) => warn!(peer = %address, limit = limits.connections_max, "peer connection refused: too many"),
             },
@@ -197,63 +195,63 @@ pub async fn serve<H: PeerHandler>(
     }
 }
 
-fn close_retired<H: PeerHandler>(handler: &H, present: &ServedConnections) {
-    let retired = present.nodes().into_iter().filter(|id| handler.id_status(*id) == NodeIdStatus::Retired);
-    retired.for_each(|id| present.retire(id, Instant::now()));
+fn disconnect_removed_nodes<H: PeerHandler>(handler: &H, served: &ServedConnections) {
+    let retired = served.connected_node_ids().into_iter().filter(|id| handler.id_status(*id) == NodeIdStatus::Retired);
+    retired.for_each(|id| served.close_removed_when_due(id, Instant::now()));
 }
 
 /// The state that is needed to serve one connection.
-struct Connection<H> {
+struct ConnectionServer<H> {
     transport: Transport,
     handler: Arc<H>,
     metrics: PeerMetrics,
     log_throttle: Arc<LogThrottle>,
-    joiners: Arc<Semaphore>,
-    agents: Arc<ClientSlots<IpAddr>>,
-    served: ServedConnections,
+    joiner_slots: Arc<Semaphore>,
+    agent_handshake_slots: Arc<ClientSlots<IpAddr>>,
+    served_connections: ServedConnections,
     stop: CancellationToken,
 }
 
 /// The slots that a connection takes.
 struct HeldSlots {
     /// Among all connections; `None`: it is of an agent, and the handler limits those.
-    slot: Option<OwnedSemaphorePermit>,
+    connection: Option<OwnedSemaphorePermit>,
     /// Among the unfinished handshakes.
     handshake: ClientSlot<IpAddr>,
 }
 
 /// An accepted client: a peer and its purpose, a node that wants to join, or an agent.
-enum Admitted {
-    Peer(Wire, Purpose, PeerIdentity),
-    Joiner(Wire, [u8; 32], OwnedSemaphorePermit),
+enum AdmittedClient {
+    Peer(FramedConnection, ConnectionPurpose, PeerIdentity),
+    Joiner(FramedConnection, [u8; 32], OwnedSemaphorePermit),
     Agent(Box<AgentConnection>),
 }
 
-impl<H: PeerHandler> Connection<H> {
+impl<H: PeerHandler> ConnectionServer<H> {
     async fn run(self, stream: TcpStream, address: SocketAddr, mut taken: HeldSlots) {
         let admitted = tokio::select! {
             () = self.stop.cancelled() => return,
             admitted = timeout(HANDSHAKE_TIMEOUT, self.admit(stream, &mut taken)) => admitted,
         };
-        let HeldSlots { slot: _slot, handshake } = taken;
+        let HeldSlots { connection: _slot, handshake } = taken;
         drop(handshake);
         let (wire, purpose, peer) = match admitted.unwrap_or(Err(ConnectionError::HandshakeTimedOut)) {
-            Ok(Admitted::Peer(wire, purpose, peer)) => (wire, purpose, peer),
-            Ok(Admitted::Joiner(wire, exporter, _place)) => {
-                let answered = timeout(JOIN_TIMEOUT, self.enrol(wire, exporter));
+            Ok(AdmittedClient::Peer(wire, purpose, peer)) => (wire, purpose, peer),
+            Ok(AdmittedClient::Joiner(wire, exporter, _place)) => {
+                let answered = timeout(JOIN_TIMEOUT, self.serve_enrol_request(wire, exporter));
                 if let Err(failed) = answered.await.unwrap_or(Err(ConnectionError::HandshakeTimedOut)) {
                     self.record_refusal(address, &failed);
                 }
                 return;
             }
-            Ok(Admitted::Agent(connection)) => return self.handler.serve_agent(*connection),
+            Ok(AdmittedClient::Agent(connection)) => return self.handler.serve_agent(*connection),
             Err(failed) => return self.record_refusal(address, &failed),
         };
         let _counted = GaugeGuard::new(&self.metrics.connections);
         debug!(peer = peer.name, purpose = purpose.as_str(), "peer connected");
-        let permit = self.served.register(peer.node_id);
+        let permit = self.served_connections.register(peer.node_id);
         let served = tokio::select! {
-            () = permit.close.cancelled() => Err(ConnectionError::Retired { node_id: peer.node_id }),
+            () = permit.close_signal.cancelled() => Err(ConnectionError::NodeRemoved { node_id: peer.node_id }),
             served = self.serve(wire, purpose, &peer) => served,
         };
         match served {
@@ -268,95 +266,107 @@ impl<H: PeerHandler> Connection<H> {
 
     /// Counts a refused connection, and logs it unless the same was logged a moment ago.
     fn record_refusal(&self, address: SocketAddr, failed: &ConnectionError) {
-        self.metrics.refused.inc();
+        self.metrics.refused_connections.inc();
         let why = chain(failed);
         if self.log_throttle.should_log(address.ip(), &why, Instant::now()) {
             warn!(peer = %address, error = why, "peer connection refused");
-            if failed.is_violation() {
+            if failed.is_forbidden_attempt() {
                 self.handler.on_rejected(address, &why);
             }
         }
     }
 
-    async fn admit(&self, stream: TcpStream, taken: &mut HeldSlots) -> Result<Admitted, ConnectionError> {
-        set_options(&stream, SERVER_TCP_TIMEOUT).map_err(ConnectionError::Options)?;
-        let from = stream.peer_addr().map_err(ConnectionError::Options)?.ip();
+    async fn admit(&self, stream: TcpStream, taken: &mut HeldSlots) -> Result<AdmittedClient, ConnectionError> {
+        set_socket_options(&stream, SERVER_TCP_TIMEOUT).map_err(ConnectionError::SocketOptions)?;
+        let from = stream.peer_addr().map_err(ConnectionError::SocketOptions)?.ip();
         let mut permit = None;
         let takes_joiner = || {
             if !self.handler.may_enrol(from) {
                 return Err("too many attempts to join from that address");
             }
-            permit = Arc::clone(&self.joiners).try_acquire_owned().ok();
+            permit = Arc::clone(&self.joiner_slots).try_acquire_owned().ok();
             if permit.is_some() { Ok(()) } else { Err("too many simultaneous requests to join") }
         };
         let takes_agent = || {
-            let handshake = self.agents.try_acquire(from).ok_or("too many simultaneous handshakes from agents")?;
-            *taken = HeldSlots { slot: None, handshake };
+            let handshake =
+                self.agent_handshake_slots.try_acquire(from).ok_or("too many simultaneous handshakes from agents")?;
+            *taken = HeldSlots { connection: None, handshake };
             Ok(self.handler.agent_runtime())
         };
         let incoming = self.transport.accept(stream, takes_joiner, takes_agent).await.map_err(ConnectionError::Tls)?;
         let mut wire = match incoming {
-            Incoming::Peer(wire) => wire,
-            Incoming::Joiner { wire, exporter } => {
-                return Ok(Admitted::Joiner(wire, exporter, permit.expect("taken before the handshake went on")));
+            IncomingConnection::Peer(wire) => wire,
+            IncomingConnection::Joiner { wire, tls_exporter } => {
+                return Ok(AdmittedClient::Joiner(
+                    wire,
+                    tls_exporter,
+                    permit.expect("taken before the handshake went on"),
+                ));
             }
-            Incoming::Agent(connection) => return Ok(Admitted::Agent(connection)),
+            IncomingConnection::Agent(connection) => return Ok(AdmittedClient::Agent(connection)),
         };
         let greet = |node_id| {
             let mut greeting = self.handler.greeting();
-            self.handler.disks().into_iter().for_each(|disks| disks.fill_greeting(node_id, &mut greeting));
+            self.handler.disk_states().into_iter().for_each(|disks| disks.fill_greeting(node_id, &mut greeting));
             greeting
         };
-        let myself = (&self.handler.local(), greet);
+        let myself = (&self.handler.local_identity(), greet);
         let admitted = server_handshake(&mut wire, myself, |node_id| self.handler.id_status(node_id)).await;
         let (purpose, peer) = admitted.map_err(ConnectionError::Handshake)?;
-        if let Some(disks) = self.handler.disks() {
-            disks.compare_own(&peer.name, peer.greeting.acknowledged);
+        if let Some(disks) = self.handler.disk_states() {
+            disks.detect_own_rollback(&peer.name, peer.greeting.seen_receiver_disk);
             // Only a leader sends entries.
-            if purpose == Purpose::Append {
-                disks.compare_log(peer.greeting.purged);
+            if purpose == ConnectionPurpose::Append {
+                disks.expect_snapshot_if_behind(peer.greeting.purged_index);
             }
         }
-        Ok(Admitted::Peer(wire, purpose, peer))
+        Ok(AdmittedClient::Peer(wire, purpose, peer))
     }
 
     /// Answers one request of a node without a certificate, and closes the connection.
-    async fn enrol(&self, mut wire: Wire, exporter: [u8; 32]) -> Result<(), ConnectionError> {
-        wire.allow_frames_of(REQUEST_FRAME_BYTES_MAX);
+    async fn serve_enrol_request(&self, mut wire: FramedConnection, exporter: [u8; 32]) -> Result<(), ConnectionError> {
+        wire.set_frame_bytes_max(REQUEST_FRAME_BYTES_MAX);
         let request = tokio::select! {
             () = self.stop.cancelled() => return Ok(()),
             request = timeout(HANDSHAKE_TIMEOUT, wire.next()) => request,
         };
         let request = request.map_err(|_| ConnectionError::HandshakeTimedOut)?.map_err(ConnectionError::Receive)?;
-        if request.kind != Kind::Enrol {
-            return Err(ConnectionError::NotEnrol { found: request.kind });
+        if request.kind != FrameKind::Enrol {
+            return Err(ConnectionError::EnrolFrameExpected { found: request.kind });
         }
-        let response = self.handler.enrol(wire.address, exporter, request.payload).await;
+        let response = self.handler.handle_enrol(wire.address, exporter, request.payload).await;
         let mut out = Vec::new();
         put_response(&mut out, request.id, Ok(response));
         wire.send(&out).await.map_err(ConnectionError::Send)?;
         wire.close().await.map_err(ConnectionError::Send)
     }
 
-    async fn serve(&self, mut wire: Wire, purpose: Purpose, peer: &PeerIdentity) -> Result<(), ConnectionError> {
+    async fn serve(
+        &self,
+        mut wire: FramedConnection,
+        purpose: ConnectionPurpose,
+        peer: &PeerIdentity,
+    ) -> Result<(), ConnectionError> {
         match purpose {
-            Purpose::Append | Purpose::Vote | Purpose::Join => self.serve_serially(&mut wire, purpose, peer).await,
-            Purpose::Snapshot => {
+            ConnectionPurpose::Append | ConnectionPurpose::Vote | ConnectionPurpose::Join => {
+                self.serve_serially(&mut wire, purpose, peer).await
+            }
+            ConnectionPurpose::Snapshot => {
                 let receive = snapshot::receive(&mut wire, peer, self.handler.as_ref(), &self.metrics);
                 tokio::select! {
                     () = self.stop.cancelled() => Ok(()),
-                    received = receive => received.map_err(ConnectionError::Snapshot),
+                    received = receive => received.map_err(ConnectionError::ReceiveSnapshot),
                 }
             }
-            Purpose::Forward => self.serve_concurrently(wire, peer).await,
+            ConnectionPurpose::Forward => self.serve_concurrently(wire, peer).await,
         }
     }
 
     /// Serves one request at a time.
     async fn serve_serially(
         &self,
-        wire: &mut Wire,
-        purpose: Purpose,
+        wire: &mut FramedConnection,
+        purpose: ConnectionPurpose,
         peer: &PeerIdentity,
     ) -> Result<(), ConnectionError> {
         let mut out = Vec::new();
@@ -367,7 +377,7 @@ impl<H: PeerHandler> Connection<H> {
             };
             let id = request.id;
             let response = self.respond(request, purpose, peer).await?;
-            frame::reset(&mut out);
+            frame::clear_and_shrink(&mut out);
             put_response(&mut out, id, response);
             wire.send(&out).await.map_err(ConnectionError::Send)?;
         }
@@ -377,38 +387,40 @@ impl<H: PeerHandler> Connection<H> {
     async fn respond(
         &self,
         request: Frame,
-        purpose: Purpose,
+        purpose: ConnectionPurpose,
         peer: &PeerIdentity,
     ) -> Result<Result<Bytes, String>, ConnectionError> {
         let payload = request.payload;
         Ok(match (purpose, request.kind) {
-            (Purpose::Append, Kind::Append) => match codec::append(&payload) {
+            (ConnectionPurpose::Append, FrameKind::Append) => match codec::decode_append(&payload) {
                 Ok((request, leader)) => {
-                    encoded(self.handler.append(request, leader).await, codec::put_append_response)
+                    encode_response(self.handler.append(request, leader).await, codec::put_append_response)
                 }
                 Err(malformed) => Err(malformed.to_string()),
             },
-            (Purpose::Vote, Kind::Vote) => match codec::vote(&payload) {
-                Ok(request) => encoded(self.handler.vote(request).await, codec::put_vote_response),
+            (ConnectionPurpose::Vote, FrameKind::Vote) => match codec::decode_vote(&payload) {
+                Ok(request) => encode_response(self.handler.vote(request).await, codec::put_vote_response),
                 Err(malformed) => Err(malformed.to_string()),
             },
-            (Purpose::Vote, Kind::PreVote) => match codec::vote(&payload) {
-                Ok(request) => encoded(self.handler.pre_vote(request).await, codec::put_vote_response),
+            (ConnectionPurpose::Vote, FrameKind::PreVote) => match codec::decode_vote(&payload) {
+                Ok(request) => encode_response(self.handler.pre_vote(request).await, codec::put_vote_response),
                 Err(malformed) => Err(malformed.to_string()),
             },
-            (Purpose::Vote, Kind::TransferLeader) => match codec::transfer(&payload) {
-                Ok(request) => encoded(self.handler.transfer_leader(request).await, codec::put_transfer_response),
+            (ConnectionPurpose::Vote, FrameKind::TransferLeader) => match codec::decode_transfer(&payload) {
+                Ok(request) => {
+                    encode_response(self.handler.transfer_leader(request).await, codec::put_transfer_response)
+                }
                 Err(malformed) => Err(malformed.to_string()),
             },
-            (Purpose::Join, Kind::Join) => Ok(self.handler.join(peer.clone(), payload).await),
-            (purpose, found) => return Err(ConnectionError::WrongKind { found, purpose }),
+            (ConnectionPurpose::Join, FrameKind::Join) => Ok(self.handler.handle_join(peer.clone(), payload).await),
+            (purpose, found) => return Err(ConnectionError::WrongFrameKind { found, purpose }),
         })
     }
 
     /// Serves requests concurrently, and sends each response as soon as it is ready.
-    async fn serve_concurrently(&self, wire: Wire, peer: &PeerIdentity) -> Result<(), ConnectionError> {
+    async fn serve_concurrently(&self, wire: FramedConnection, peer: &PeerIdentity) -> Result<(), ConnectionError> {
         let (mut requests, write) = wire.split();
-        let (responses, queue) = mpsc::channel(IN_FLIGHT_MAX);
+        let (responses, queue) = mpsc::channel(IN_FLIGHT_REQUESTS_MAX);
         let mut writer = JoinSet::new();
         writer.spawn(write_responses(write, queue));
         let in_flight = InFlightLimit::new();
@@ -416,25 +428,28 @@ impl<H: PeerHandler> Connection<H> {
         loop {
             let request = tokio::select! {
                 () = self.stop.cancelled() => break,
-                Some(written) = writer.join_next() => return writer_result(written),
+                Some(written) = writer.join_next() => return flatten_writer_result(written),
                 Some(ended) = running.join_next(), if !running.is_empty() => {
                     // The client waits for a response that will never come. Closing the connection ends this wait.
-                    ended.map_err(|failed| ConnectionError::Task(failed.to_string()))?;
+                    ended.map_err(|failed| ConnectionError::RequestTaskFailed(failed.to_string()))?;
                     continue;
                 }
                 request = requests.next() => request.map_err(ConnectionError::Receive)?,
             };
-            if request.kind != Kind::Forward {
-                return Err(ConnectionError::WrongKind { found: request.kind, purpose: Purpose::Forward });
+            if request.kind != FrameKind::Forward {
+                return Err(ConnectionError::WrongFrameKind {
+                    found: request.kind,
+                    purpose: ConnectionPurpose::Forward,
+                });
             }
             let permit = tokio::select! {
                 () = self.stop.cancelled() => break,
                 permit = in_flight.acquire(&request.payload) => permit,
             };
-            let counted = GaugeGuard::new(&self.metrics.requests_in_flight);
+            let counted = GaugeGuard::new(&self.metrics.incoming_in_flight);
             let (handler, peer, responses) = (Arc::clone(&self.handler), peer.clone(), responses.clone());
             running.spawn(async move {
-                let response = handler.forward(peer, request.payload).await;
+                let response = handler.handle_member_request(peer, request.payload).await;
                 // This fails if the connection is gone. Then no caller waits for the response.
                 let _ = responses.send((request.id, response)).await;
                 drop((permit, counted));
@@ -443,18 +458,18 @@ impl<H: PeerHandler> Connection<H> {
         // When stopping, requests in progress are still answered; `serve` limits the time.
         drop(responses);
         while running.join_next().await.is_some() {}
-        writer.join_next().await.map_or(Ok(()), writer_result)
+        writer.join_next().await.map_or(Ok(()), flatten_writer_result)
     }
 }
 
-fn writer_result(written: Result<io::Result<()>, tokio::task::JoinError>) -> Result<(), ConnectionError> {
+fn flatten_writer_result(written: Result<io::Result<()>, tokio::task::JoinError>) -> Result<(), ConnectionError> {
     match written {
         Ok(written) => written.map_err(ConnectionError::Send),
-        Err(failed) => Err(ConnectionError::Task(failed.to_string())),
+        Err(failed) => Err(ConnectionError::RequestTaskFailed(failed.to_string())),
     }
 }
 
-fn encoded<T>(response: Result<T, String>, encode: impl FnOnce(&mut Writer, &T)) -> Result<Bytes, String> {
+fn encode_response<T>(response: Result<T, String>, encode: impl FnOnce(&mut Writer, &T)) -> Result<Bytes, String> {
     response.map(|response| {
         let mut out = Writer::new();
         encode(&mut out, &response);
@@ -464,23 +479,26 @@ fn encoded<T>(response: Result<T, String>, encode: impl FnOnce(&mut Writer, &T))
 
 fn put_response(out: &mut Vec<u8>, id: u64, response: Result<Bytes, String>) {
     let put = match response {
-        Ok(response) => frame::put(out, Kind::Response, id, |out| out.extend_from_slice(&response)),
-        Err(text) => frame::put(out, Kind::Failed, id, |out| out.extend_from_slice(text.as_bytes())),
+        Ok(response) => frame::encode_into(out, FrameKind::Response, id, |out| out.extend_from_slice(&response)),
+        Err(text) => frame::encode_into(out, FrameKind::Failed, id, |out| out.extend_from_slice(text.as_bytes())),
     };
     if let Err(too_long) = put {
         let text = too_long.to_string();
-        let put = frame::put(out, Kind::Failed, id, |out| out.extend_from_slice(text.as_bytes()));
+        let put = frame::encode_into(out, FrameKind::Failed, id, |out| out.extend_from_slice(text.as_bytes()));
         put.expect("one sentence fits a frame");
     }
 }
 
 /// Writes responses. Ends when all senders are dropped and everything is written.
-async fn write_responses(mut write: WriteHalf<Stream>, mut queue: mpsc::Receiver<(u64, Bytes)>) -> io::Result<()> {
+async fn write_responses(
+    mut write: WriteHalf<MaybeTlsStream>,
+    mut queue: mpsc::Receiver<(u64, Bytes)>,
+) -> io::Result<()> {
     let mut out = Vec::new();
     while let Some((id, response)) = queue.recv().await {
-        frame::reset(&mut out);
+        frame::clear_and_shrink(&mut out);
         put_response(&mut out, id, Ok(response));
-        while out.len() < COALESCE_BYTES
+        while out.len() < COALESCED_WRITE_BYTES
             && let Ok((id, response)) = queue.try_recv()
         {
             put_response(&mut out, id, Ok(response));
@@ -493,19 +511,22 @@ async fn write_responses(mut write: WriteHalf<Stream>, mut queue: mpsc::Receiver
 
 /// Limits the requests in progress on one forward connection.
 struct InFlightLimit {
-    requests: Arc<Semaphore>,
-    kib: Arc<Semaphore>,
+    request_permits: Arc<Semaphore>,
+    kib_permits: Arc<Semaphore>,
 }
 
 impl InFlightLimit {
     fn new() -> InFlightLimit {
         let kib = usize::try_from(IN_FLIGHT_KIB_MAX).expect("usize has 32 bits at least");
-        InFlightLimit { requests: Arc::new(Semaphore::new(IN_FLIGHT_MAX)), kib: Arc::new(Semaphore::new(kib)) }
+        InFlightLimit {
+            request_permits: Arc::new(Semaphore::new(IN_FLIGHT_REQUESTS_MAX)),
+            kib_permits: Arc::new(Semaphore::new(kib)),
+        }
     }
 
     async fn acquire(&self, request: &Bytes) -> (OwnedSemaphorePermit, OwnedSemaphorePermit) {
         let kib = u32::try_from(request.len() >> 10).unwrap_or(u32::MAX).clamp(1, IN_FLIGHT_KIB_MAX);
-        let permit = Arc::clone(&self.requests).acquire_owned().await.expect("never closed");
-        (permit, Arc::clone(&self.kib).acquire_many_owned(kib).await.expect("never closed"))
+        let permit = Arc::clone(&self.request_permits).acquire_owned().await.expect("never closed");
+        (permit, Arc::clone(&self.kib_permits).acquire_many_owned(kib).await.expect("never closed"))
     }
 }

@@ -2,7 +2,7 @@
 
 use super::frame::{Frame, FrameBuffer, FrameError};
 use super::protocol::HANDSHAKE_BYTES_MAX;
-use crate::tls::{self, Accepted, CertIdentity, Tls};
+use crate::tls::{self, AcceptedConnection, CertIdentity, Tls};
 use rustix::net::sockopt;
 use rustls::{CommonState, ProtocolVersion};
 use std::io;
@@ -25,7 +25,7 @@ pub enum Transport {
     /// Encrypted. Certificates identify both sides.
     Tls(Tls),
     /// Encrypted with nodes that support it, unencrypted with others. For the time in which a cluster changes from one to the other.
-    Permissive(Tls),
+    OptionalTls(Tls),
     /// Unencrypted. Every client of the port is trusted, so this is for trusted networks only.
     Plain,
 }
@@ -49,7 +49,7 @@ impl Encryption {
         }
     }
 
-    fn of(connection: &CommonState) -> Encryption {
+    fn from_tls_state(connection: &CommonState) -> Encryption {
         match connection.protocol_version() {
             Some(ProtocolVersion::TLSv1_2) => Encryption::Tls12,
             // rustls supports these two versions only.
@@ -60,11 +60,11 @@ impl Encryption {
 
 /// An accepted connection.
 #[derive(Debug)]
-pub(super) enum Incoming {
+pub(super) enum IncomingConnection {
     /// A member, or a client without encryption that claims to be one.
-    Peer(Wire),
+    Peer(FramedConnection),
     /// A node without a certificate, which wants to join.
-    Joiner { wire: Wire, exporter: [u8; 32] },
+    Joiner { wire: FramedConnection, tls_exporter: [u8; 32] },
     /// An agent.
     Agent(Box<AgentConnection>),
 }
@@ -77,14 +77,14 @@ pub struct AgentConnection {
     /// The name that the host claims. It is proven if the cluster knows the key under this name.
     pub name: String,
     /// SHA-256 of the public key that the host holds (of its `SubjectPublicKeyInfo`).
-    pub spki: [u8; 32],
+    pub spki_sha256: [u8; 32],
 }
 
 impl Transport {
     /// Returns the TLS configuration; `None` if connections are not encrypted.
     pub fn tls(&self) -> Option<&Tls> {
         match self {
-            Transport::Tls(tls) | Transport::Permissive(tls) => Some(tls),
+            Transport::Tls(tls) | Transport::OptionalTls(tls) => Some(tls),
             Transport::Plain => None,
         }
     }
@@ -95,53 +95,62 @@ impl Transport {
         stream: TcpStream,
         takes_joiner: impl FnOnce() -> Result<(), &'static str>,
         takes_agent: impl FnOnce() -> Result<Handle, &'static str>,
-    ) -> io::Result<Incoming> {
+    ) -> io::Result<IncomingConnection> {
         let address = stream.peer_addr()?;
         let tls = match self {
             Transport::Tls(tls) => tls,
-            Transport::Permissive(tls) if begins_with_tls(&stream).await? => tls,
-            Transport::Permissive(_) | Transport::Plain => return Ok(Incoming::Peer(Wire::plain(stream, address))),
+            Transport::OptionalTls(tls) if begins_with_tls(&stream).await? => tls,
+            Transport::OptionalTls(_) | Transport::Plain => {
+                return Ok(IncomingConnection::Peer(FramedConnection::plain(stream, address)));
+            }
         };
         Ok(match tls.accept(stream, takes_joiner, takes_agent).await? {
-            Accepted::Peer { stream, certified } => {
-                let encryption = Encryption::of(stream.get_ref().1);
-                let stream = Stream::Tls(Box::new(TlsStream::Server(stream)));
-                Incoming::Peer(Wire::new(stream, address, encryption, Some(certified)))
+            AcceptedConnection::Peer { stream, identity } => {
+                let encryption = Encryption::from_tls_state(stream.get_ref().1);
+                let stream = MaybeTlsStream::Tls(Box::new(TlsStream::Server(stream)));
+                IncomingConnection::Peer(FramedConnection::new(stream, address, encryption, Some(identity)))
             }
-            Accepted::Joiner { stream, exporter } => {
-                let encryption = Encryption::of(stream.get_ref().1);
-                let stream = Stream::Tls(Box::new(TlsStream::Server(stream)));
-                Incoming::Joiner { wire: Wire::new(stream, address, encryption, None), exporter }
+            AcceptedConnection::Joiner { stream, channel_binding } => {
+                let encryption = Encryption::from_tls_state(stream.get_ref().1);
+                let stream = MaybeTlsStream::Tls(Box::new(TlsStream::Server(stream)));
+                IncomingConnection::Joiner {
+                    wire: FramedConnection::new(stream, address, encryption, None),
+                    tls_exporter: channel_binding,
+                }
             }
-            Accepted::Agent { stream, name, spki } => {
-                Incoming::Agent(Box::new(AgentConnection { stream, address, name, spki }))
+            AcceptedConnection::Agent { stream, name, spki_sha256 } => {
+                IncomingConnection::Agent(Box::new(AgentConnection { stream, address, name, spki_sha256 }))
             }
         })
     }
 
     /// Secures a connection on the client's side.
-    pub(super) async fn connect(&self, address: SocketAddr, stream: TcpStream) -> Result<Wire, SecureError> {
+    pub(super) async fn connect(
+        &self,
+        address: SocketAddr,
+        stream: TcpStream,
+    ) -> Result<FramedConnection, TlsConnectError> {
         let tls = match self {
-            Transport::Plain => return Ok(Wire::plain(stream, address)),
-            Transport::Tls(tls) | Transport::Permissive(tls) => tls,
+            Transport::Plain => return Ok(FramedConnection::plain(stream, address)),
+            Transport::Tls(tls) | Transport::OptionalTls(tls) => tls,
         };
         match tls.connect(address.ip(), stream).await {
             Ok((stream, certified)) => {
-                let encryption = Encryption::of(stream.get_ref().1);
-                let stream = Stream::Tls(Box::new(TlsStream::Client(stream)));
-                Ok(Wire::new(stream, address, encryption, Some(certified)))
+                let encryption = Encryption::from_tls_state(stream.get_ref().1);
+                let stream = MaybeTlsStream::Tls(Box::new(TlsStream::Client(stream)));
+                Ok(FramedConnection::new(stream, address, encryption, Some(certified)))
             }
-            Err(source) if matches!(self, Transport::Permissive(_)) && speaks_no_tls(&source) => {
-                Err(SecureError::SpeaksNoTls(source))
+            Err(source) if matches!(self, Transport::OptionalTls(_)) && speaks_no_tls(&source) => {
+                Err(TlsConnectError::SpeaksNoTls(source))
             }
-            Err(source) => Err(SecureError::Failed(source)),
+            Err(source) => Err(TlsConnectError::Failed(source)),
         }
     }
 }
 
 /// The reason why a connection was not secured.
 #[derive(Debug)]
-pub(super) enum SecureError {
+pub(super) enum TlsConnectError {
     Failed(io::Error),
     /// The peer answered like one that does not use TLS, and this node may connect to it without encryption.
     SpeaksNoTls(io::Error),
@@ -179,16 +188,16 @@ pub(super) async fn connect_to_join(
     address: SocketAddr,
     stream: TcpStream,
     trust: &tls::JoinTrust,
-) -> io::Result<(Wire, [u8; 32])> {
+) -> io::Result<(FramedConnection, [u8; 32])> {
     let joined = tls::connect_to_join(address.ip(), stream, trust).await?;
-    let encryption = Encryption::of(joined.stream.get_ref().1);
-    let stream = Stream::Tls(Box::new(TlsStream::Client(joined.stream)));
-    Ok((Wire::new(stream, address, encryption, joined.certified), joined.exporter))
+    let encryption = Encryption::from_tls_state(joined.stream.get_ref().1);
+    let stream = MaybeTlsStream::Tls(Box::new(TlsStream::Client(joined.stream)));
+    Ok((FramedConnection::new(stream, address, encryption, joined.server_identity), joined.channel_binding))
 }
 
 /// Disables Nagle's algorithm, and sets the timeouts for a peer that acknowledges no data within `silence_max`, and for one that
 /// disappears while the connection is idle.
-pub(super) fn set_options(stream: &TcpStream, silence_max: Duration) -> io::Result<()> {
+pub(super) fn set_socket_options(stream: &TcpStream, silence_max: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE_TIME)?;
@@ -201,31 +210,42 @@ pub(super) fn set_options(stream: &TcpStream, silence_max: Duration) -> io::Resu
 
 /// A connection that carries frames.
 #[derive(Debug)]
-pub(super) struct Wire {
-    stream: Stream,
-    frames: FrameBuffer,
+pub(super) struct FramedConnection {
+    stream: MaybeTlsStream,
+    frame_buffer: FrameBuffer,
     pub(super) address: SocketAddr,
     pub(super) encryption: Encryption,
     /// Identity in the peer's certificate; `None` for unencrypted connections and for clients that want to join.
-    pub(super) certified: Option<CertIdentity>,
+    pub(super) cert_identity: Option<CertIdentity>,
 }
 
-impl Wire {
-    fn new(stream: Stream, address: SocketAddr, encryption: Encryption, certified: Option<CertIdentity>) -> Wire {
-        Wire { stream, frames: FrameBuffer::new(HANDSHAKE_BYTES_MAX), address, encryption, certified }
+impl FramedConnection {
+    fn new(
+        stream: MaybeTlsStream,
+        address: SocketAddr,
+        encryption: Encryption,
+        cert_identity: Option<CertIdentity>,
+    ) -> FramedConnection {
+        FramedConnection {
+            stream,
+            frame_buffer: FrameBuffer::new(HANDSHAKE_BYTES_MAX),
+            address,
+            encryption,
+            cert_identity,
+        }
     }
 
-    pub(super) fn plain(stream: TcpStream, address: SocketAddr) -> Wire {
-        Wire::new(Stream::Plain(stream), address, Encryption::Plain, None)
+    pub(super) fn plain(stream: TcpStream, address: SocketAddr) -> FramedConnection {
+        FramedConnection::new(MaybeTlsStream::Plain(stream), address, Encryption::Plain, None)
     }
 
-    pub(super) fn allow_frames_of(&mut self, bytes_max: usize) {
-        self.frames.set_max(bytes_max);
+    pub(super) fn set_frame_bytes_max(&mut self, bytes_max: usize) {
+        self.frame_buffer.set_frame_bytes_max(bytes_max);
     }
 
     /// Returns the next frame. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Frame, FrameError> {
-        self.frames.next(&mut self.stream).await
+        self.frame_buffer.next(&mut self.stream).await
     }
 
     /// Writes whole frames. Not cancel safe: after a half-written frame the connection cannot be used.
@@ -240,61 +260,61 @@ impl Wire {
     }
 
     /// Splits the connection, to read and write at the same time.
-    pub(super) fn split(self) -> (FrameReader, WriteHalf<Stream>) {
-        let (read, write) = tokio::io::split(self.stream);
-        (FrameReader { read, frames: self.frames }, write)
+    pub(super) fn split(self) -> (FrameReader, WriteHalf<MaybeTlsStream>) {
+        let (read_half, write) = tokio::io::split(self.stream);
+        (FrameReader { read_half, frame_buffer: self.frame_buffer }, write)
     }
 }
 
 /// The half of a connection that reads frames.
 #[derive(Debug)]
 pub(super) struct FrameReader {
-    read: ReadHalf<Stream>,
-    frames: FrameBuffer,
+    read_half: ReadHalf<MaybeTlsStream>,
+    frame_buffer: FrameBuffer,
 }
 
 impl FrameReader {
     /// Returns the next frame. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Frame, FrameError> {
-        self.frames.next(&mut self.read).await
+        self.frame_buffer.next(&mut self.read_half).await
     }
 }
 
 /// A TCP stream with or without TLS.
 #[derive(Debug)]
-pub(super) enum Stream {
+pub(super) enum MaybeTlsStream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for MaybeTlsStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
-            Stream::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
+            MaybeTlsStream::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
+            MaybeTlsStream::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
         }
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for MaybeTlsStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Stream::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
-            Stream::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
+            MaybeTlsStream::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
+            MaybeTlsStream::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Plain(stream) => Pin::new(stream).poll_flush(cx),
-            Stream::Tls(stream) => Pin::new(stream).poll_flush(cx),
+            MaybeTlsStream::Plain(stream) => Pin::new(stream).poll_flush(cx),
+            MaybeTlsStream::Tls(stream) => Pin::new(stream).poll_flush(cx),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
-            Stream::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
+            MaybeTlsStream::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
+            MaybeTlsStream::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }
 }

@@ -16,32 +16,32 @@ const BATCH_WAIT_MAX: Duration = Duration::from_millis(4);
 
 #[derive(Debug, Default)]
 pub(super) struct BatchWindow {
-    last: Mutex<Option<LastRound>>,
+    last_batch: Mutex<Option<LastBatch>>,
     /// The number of requests that a round waits for, or 0 while no round waits.
-    awaited: AtomicUsize,
-    complete: Notify,
+    awaited_requests: AtomicUsize,
+    all_arrived: Notify,
 }
 
 /// The end of the last round, from which the next one derives how long it waits.
 #[derive(Debug, Clone, Copy)]
-struct LastRound {
+struct LastBatch {
     /// The requests that the next round waits for.
-    requests: usize,
+    expected_requests: usize,
     /// The next round waits at most as long as the last one took.
-    until: Instant,
+    wait_deadline: Instant,
 }
 
 impl BatchWindow {
-    /// Notes that a round ends. `requests`: those that it answers, and those that came meanwhile. The next round waits for as many.
-    pub(super) fn end_round(&self, requests: usize, began: Instant) {
-        let until = Instant::now() + began.elapsed().min(BATCH_WAIT_MAX);
-        *lock(&self.last) = Some(LastRound { requests, until });
+    /// Notes that a round ends. `expected_requests`: those that it answers, and those that came meanwhile. The next round waits for as many.
+    pub(super) fn end_batch(&self, expected_requests: usize, began: Instant) {
+        let wait_deadline = Instant::now() + began.elapsed().min(BATCH_WAIT_MAX);
+        *lock(&self.last_batch) = Some(LastBatch { expected_requests, wait_deadline });
     }
 
     /// Notes that a request joined those that wait for the next round. `waiting`: their number. The caller holds the lock that guards them.
-    pub(super) fn record_waiting(&self, waiting: usize) {
-        if waiting == self.awaited.load(Ordering::Relaxed) {
-            self.complete.notify_one();
+    pub(super) fn record_waiting_count(&self, waiting: usize) {
+        if waiting == self.awaited_requests.load(Ordering::Relaxed) {
+            self.all_arrived.notify_one();
         }
     }
 
@@ -49,22 +49,22 @@ impl BatchWindow {
     /// the lock that guards them.
     pub(super) async fn wait<T: Future>(&self, waiting: impl Fn() -> usize, timer: impl FnOnce(Instant) -> T) {
         // Requests that come after the next round began do not wait for its clients.
-        let last = lock(&self.last).take();
-        let Some(last) = last.filter(|last| last.until > Instant::now()) else { return };
-        self.awaited.store(last.requests, Ordering::Relaxed);
+        let last = lock(&self.last_batch).take();
+        let Some(last) = last.filter(|last| last.wait_deadline > Instant::now()) else { return };
+        self.awaited_requests.store(last.expected_requests, Ordering::Relaxed);
         let complete = async {
-            // A request that joins after this count sees the new value of `awaited`, because both take the lock.
-            while waiting() < last.requests {
-                self.complete.notified().await;
+            // A request that joins after this count sees the new value of `awaited_requests`, because both take the lock.
+            while waiting() < last.expected_requests {
+                self.all_arrived.notified().await;
             }
         };
         tokio::select! {
             biased;
             () = complete => {}
             // Some clients did not return.
-            _ = timer(last.until) => {}
+            _ = timer(last.wait_deadline) => {}
         }
-        self.awaited.store(0, Ordering::Relaxed);
+        self.awaited_requests.store(0, Ordering::Relaxed);
     }
 }
 
@@ -74,12 +74,14 @@ mod tests {
     use std::future::{pending, ready};
 
     #[tokio::test]
-    async fn a_round_waits_for_the_clients_of_the_last_one() {
+    async fn a_batch_waits_for_the_clients_of_the_last_one() {
         let (gathering, waiting) = (BatchWindow::default(), Mutex::new(1));
         let count = || *lock(&waiting);
         gathering.wait(count, |_| pending::<()>()).await;
 
-        let expect = |requests, until| *lock(&gathering.last) = Some(LastRound { requests, until });
+        let expect = |expected_requests, wait_deadline| {
+            *lock(&gathering.last_batch) = Some(LastBatch { expected_requests, wait_deadline })
+        };
         let later = Instant::now() + Duration::from_secs(3600);
         expect(3, later);
         let join = async {
@@ -87,7 +89,7 @@ mod tests {
                 tokio::task::yield_now().await;
                 let mut waiting = lock(&waiting);
                 *waiting += 1;
-                gathering.record_waiting(*waiting);
+                gathering.record_waiting_count(*waiting);
             }
         };
         tokio::join!(gathering.wait(count, |_| pending::<()>()), join);
@@ -100,10 +102,10 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_round_does_not_make_the_next_one_wait_as_long() {
+    fn the_wait_after_a_slow_batch_is_capped() {
         let gathering = BatchWindow::default();
-        gathering.end_round(2, Instant::now() - Duration::from_secs(1));
-        let last = lock(&gathering.last).unwrap();
-        assert!(last.requests == 2 && last.until <= Instant::now() + BATCH_WAIT_MAX);
+        gathering.end_batch(2, Instant::now() - Duration::from_secs(1));
+        let last = lock(&gathering.last_batch).unwrap();
+        assert!(last.expected_requests == 2 && last.wait_deadline <= Instant::now() + BATCH_WAIT_MAX);
     }
 }

@@ -22,7 +22,7 @@ pub struct RaftConfig {
     pub inflight_bytes_max: usize,
     pub command_bytes_max: usize,
     /// Upper bound of the entries in one replication message.
-    pub payload_entries_max: u64,
+    pub entries_per_append_max: u64,
     /// A snapshot is built after this many entries, or after a quarter of the number of keys if that is more.
     pub snapshot_entries: u64,
     /// Entries that stay in the log although a snapshot has them, so that a follower that was away for a while needs no snapshot.
@@ -43,11 +43,11 @@ pub struct Timing {
 
 impl Timing {
     /// For nodes in one local network.
-    pub const LAN: Timing = Timing::of_ms(75, 250, 350);
+    pub const LAN: Timing = Timing::from_millis(75, 250, 350);
     /// For nodes in several locations.
-    pub const WAN: Timing = Timing::of_ms(375, 1250, 1750);
+    pub const WAN: Timing = Timing::from_millis(375, 1250, 1750);
 
-    const fn of_ms(heartbeat: u64, election_min: u64, election_max: u64) -> Timing {
+    const fn from_millis(heartbeat: u64, election_min: u64, election_max: u64) -> Timing {
         Timing {
             heartbeat: Duration::from_millis(heartbeat),
             election_min: Duration::from_millis(election_min),
@@ -58,7 +58,7 @@ impl Timing {
 
 /// The settings of [`RaftConfig`] that the running parts need.
 #[derive(Debug, Clone)]
-pub(super) struct Settings {
+pub(super) struct RuntimeSettings {
     /// The time for which a leader may answer after an acknowledgement.
     pub(super) lease: Duration,
     pub(super) leader_wait: Duration,
@@ -73,25 +73,25 @@ pub(super) struct Settings {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("the raft timing is not valid")]
-    Config {
+    InvalidTiming {
         #[source]
         source: ConfigError,
     },
     #[error("start the raft core")]
-    Build {
+    RaftCore {
         #[source]
         source: Fatal<TypeConfig>,
     },
     #[error("form the cluster")]
-    Form {
+    FormCluster {
         #[source]
         source: Box<RaftError<TypeConfig, InitializeError<TypeConfig>>>,
     },
 }
 
-impl Settings {
-    pub(super) fn of(config: &RaftConfig) -> Settings {
-        Settings {
+impl RuntimeSettings {
+    pub(super) fn from_config(config: &RaftConfig) -> RuntimeSettings {
+        RuntimeSettings {
             lease: config.election_max,
             leader_wait: config.leader_wait,
             propose_timeout: config.propose_timeout,
@@ -112,7 +112,7 @@ impl RaftConfig {
             election_timeout_min: millis(self.election_min),
             election_timeout_max: millis(self.election_max),
             heartbeat_min_interval: Some(0),
-            max_payload_entries: self.payload_entries_max,
+            max_payload_entries: self.entries_per_append_max,
             max_append_entries: Some(4096),
             api_channel_size: Some(4096),
             // While the state waits for space on a full disk, the core must not wait for it. By the time that this many commits are queued,
@@ -134,6 +134,6 @@ impl RaftConfig {
             removed_leader_step_down: StepDownPolicy::After(millis(self.heartbeat)),
             ..Config::default()
         };
-        core.validate().map(Arc::new).map_err(|source| StartError::Config { source })
+        core.validate().map(Arc::new).map_err(|source| StartError::InvalidTiming { source })
     }
 }

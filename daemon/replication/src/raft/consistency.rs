@@ -13,7 +13,7 @@ pub enum Consistency {
 
 impl Consistency {
     /// Returns the name that traces use.
-    pub(super) fn word(self) -> &'static str {
+    pub(super) fn as_str(self) -> &'static str {
         match self {
             Consistency::Stale => "stale",
             Consistency::Leader => "leader",

@@ -2,12 +2,12 @@
 //!
 //! Such a node lacks entries that it acknowledged, and perhaps votes, and the other members rely on both. So it is treated like a node that
 //! lost all data: it answers no clients, gives no votes and acknowledges nothing until it has joined again under another id
-//! (`node::rejoin`). `peer::Disks` detects it. In this module, the leader sends its knowledge of the disks to every member.
+//! (`node::rejoin`). `peer::ShareDiskStates` detects it. In this module, the leader sends its knowledge of the disks to every member.
 //!
 //! In a cluster of two, this would stop the whole cluster. There the other voter has everything that was committed, so the node keeps its
 //! id and receives the missing entries.
 
-use super::messages::{Fenced, Request};
+use super::messages::{IsFenced, Request};
 use super::replica::Replica;
 use crate::peer::DiskState;
 use crate::raft_types::{AppendEntriesResponse, LeaderId, LogId, Membership, TypeConfig};
@@ -27,50 +27,50 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for the response of a member.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A leader whose messages conflict for more leases than this relies on entries that this node lacks.
-const CONFLICT_LEASES: u32 = 4;
+const LEASES_IN_CONFLICT_MAX: u32 = 4;
 
 /// The leader's knowledge of the disk of each member.
-pub(super) type SeenDisks = Vec<(u64, DiskState)>;
+pub(super) type DiskStatesByNode = Vec<(u64, DiskState)>;
 
 /// Monitors the disks of the members, including this one. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct DiskMonitor {
+pub(super) struct DiskRollbackMonitor {
     replica: Arc<Replica>,
 }
 
-impl DiskMonitor {
-    pub(super) fn new(replica: Arc<Replica>) -> DiskMonitor {
-        DiskMonitor { replica }
+impl DiskRollbackMonitor {
+    pub(super) fn new(replica: Arc<Replica>) -> DiskRollbackMonitor {
+        DiskRollbackMonitor { replica }
     }
 
     /// Starts comparing the disk of this node with what other members saw of it. This must be called before the first connection.
-    pub(super) fn watch_disks(&self) {
+    pub(super) fn enable_detection(&self) {
         let (log, state) = (self.replica.storage.log.clone(), Arc::clone(self.replica.state()));
-        self.replica.pool.disks().set_own(move || {
+        self.replica.pool.disk_states().set_own_state_reader(move || {
             let mut log = log.clone();
             // The log answers from memory, so the result is available at once.
             let end = log.get_log_state().now_or_never()?.ok()?.last_log_id;
             let snapshot = state.newest_snapshot().and_then(|newest| newest.meta.last_log_id);
-            Some(DiskState { vote: log.vote().map(|vote| vote.leader_id), last: end.max(snapshot) })
+            Some(DiskState { vote: log.vote().map(|vote| vote.leader_id), last_log_id: end.max(snapshot) })
         });
         // In the first handshake, this node already has to know whether the cluster can do without the other node.
         if let Ok((_, stored)) = self.replica.state().view().and_then(|view| position_of(&view)) {
-            self.mark_indispensable(stored.membership());
+            self.mark_indispensable_voters(stored.membership());
         }
         let (fence, report) = (self.clone(), self.clone());
         self.replica.tasks.spawn(async move { fence.withdraw_on_rollback().await });
-        self.replica.tasks.spawn(async move { report.report_disks().await });
+        self.replica.tasks.spawn(async move { report.run_disk_state_reports().await });
     }
 
     /// Waits until this node detects that its disk was restored to an older state. Returns how it was detected.
-    pub(super) async fn until_rollback(&self) -> String {
-        self.replica.pool.disks().until_own_rollback().await
+    pub(super) async fn until_own_rollback(&self) -> String {
+        self.replica.pool.disk_states().until_own_rollback().await
     }
 
     async fn withdraw_on_rollback(self) {
         let how = tokio::select! {
             () = self.replica.tasks.stop.cancelled() => return,
-            how = self.until_rollback() => how,
+            how = self.until_own_rollback() => how,
         };
         let message_id = events::DISK_PUT_BACK;
         tracing::error!(message_id, reason = %how, "the disk of this node was reset to an older state: it has to join \
@@ -83,12 +83,12 @@ impl DiskMonitor {
 
     /// Records the response of this node to a message of the leader. A leader whose messages conflict again and again relies on entries
     /// that this node acknowledged and no longer has. This also works with a leader of an earlier release, which sends nothing about disks.
-    pub(super) fn record_response(&self, response: &AppendEntriesResponse, has_entries: bool) {
-        let Some(is_conflict) = lacks_entries(response, has_entries) else { return };
-        let Some(since) = self.replica.leadership.record_conflict(is_conflict) else { return };
-        if since >= self.replica.settings.lease * CONFLICT_LEASES && self.others_are_a_majority() {
+    pub(super) fn track_append_conflicts(&self, response: &AppendEntriesResponse, has_entries: bool) {
+        let Some(is_conflict) = shows_lost_entries(response, has_entries) else { return };
+        let Some(since) = self.replica.leadership.record_log_conflict(is_conflict) else { return };
+        if since >= self.replica.settings.lease * LEASES_IN_CONFLICT_MAX && self.others_are_a_majority() {
             let how = format!("its leader has counted on entries that it lacks for {} ms", since.as_millis());
-            self.replica.pool.disks().record_own_rollback(how);
+            self.replica.pool.disk_states().record_own_rollback(how);
         }
     }
 
@@ -102,30 +102,30 @@ impl DiskMonitor {
     }
 
     /// Marks both voters of a cluster of two as indispensable. A membership without voters was not read yet, and is ignored.
-    fn mark_indispensable(&self, membership: &Membership) {
+    fn mark_indispensable_voters(&self, membership: &Membership) {
         if membership.voter_ids().next().is_some() {
-            self.replica.pool.disks().set_indispensable(two_voters(membership));
+            self.replica.pool.disk_states().set_indispensable_voters(voters_if_exactly_two(membership));
         }
     }
 
-    async fn report_disks(self) {
+    async fn run_disk_state_reports(self) {
         let mut tick = tokio::time::interval(REPORT_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut reported = SeenDisks::new();
+        let mut reported = DiskStatesByNode::new();
         loop {
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
                 _ = tick.tick() => {}
             }
             let now = self.replica.raft.metrics().borrow_watched().clone();
-            self.mark_indispensable(now.membership_config.membership());
+            self.mark_indispensable_voters(now.membership_config.membership());
             let leads = now.state == ServerState::Leader;
-            self.repair_rolled_back(leads).await;
+            self.handle_rolled_back_members(leads).await;
             if !leads {
                 reported.clear();
                 continue;
             }
-            let seen = self.seen_disks(&now);
+            let seen = self.known_disk_states(&now);
             if seen != reported {
                 self.broadcast(&seen).await;
                 reported = seen;
@@ -135,10 +135,10 @@ impl DiskMonitor {
 
     /// Handles members that have lost entries. In a cluster of two voters, the member receives the missing entries. Any other member is
     /// fenced.
-    async fn repair_rolled_back(&self, leads: bool) {
-        let disks = self.replica.pool.disks();
-        for id in disks.rolled_back() {
-            if !disks.is_indispensable(id) {
+    async fn handle_rolled_back_members(&self, leads: bool) {
+        let disks = self.replica.pool.disk_states();
+        for id in disks.rolled_back_members() {
+            if !disks.is_indispensable_voter(id) {
                 if leads && self.replica.participation.set_fenced(id, true) {
                     tracing::warn!(
                         node = id,
@@ -157,37 +157,39 @@ impl DiskMonitor {
     }
 
     /// Returns what the members acknowledged and what is on the leader's own disk.
-    fn seen_disks(&self, now: &RaftMetrics<TypeConfig>) -> SeenDisks {
-        let mut seen = self.replica.pool.disks().all_seen();
+    fn known_disk_states(&self, now: &RaftMetrics<TypeConfig>) -> DiskStatesByNode {
+        let mut seen = self.replica.pool.disk_states().highest_seen_by_node();
         let vote = Some(LeaderId { term: now.current_term, node_id: now.id });
-        let last: Option<LogId> = now.replication.as_ref().and_then(|members| members.get(&now.id)).copied().flatten();
-        seen.push((now.id, DiskState { vote, last }));
+        let last_log_id: Option<LogId> =
+            now.replication.as_ref().and_then(|members| members.get(&now.id)).copied().flatten();
+        seen.push((now.id, DiskState { vote, last_log_id }));
         seen
     }
 
-    async fn broadcast(&self, seen: &SeenDisks) {
-        let request = Request::Disks { seen: seen.clone() };
+    async fn broadcast(&self, seen: &DiskStatesByNode) {
+        let request = Request::ShareDiskStates { disk_by_node: seen.clone() };
         // An earlier release does not support this request. It then only lacks this knowledge of the disks.
         let request = &request;
-        let others = self.replica.others().into_iter();
+        let others = self.replica.other_members().into_iter();
         join_all(
-            others.map(|peer| async move { drop(self.replica.call::<Fenced>(&peer, request, RESPONSE_TIMEOUT).await) }),
+            others
+                .map(|peer| async move { drop(self.replica.call::<IsFenced>(&peer, request, RESPONSE_TIMEOUT).await) }),
         )
         .await;
     }
 
     /// Stores the leader's knowledge of the disks. Returns whether this node is fenced.
-    pub(super) fn handle_report(&self, seen: &SeenDisks) -> bool {
+    pub(super) fn handle_report(&self, seen: &DiskStatesByNode) -> bool {
         let myself = self.replica.identity.node_id;
         // Each handshake already contains what the other side knows of this node, except in a cluster of two.
         let others = seen.iter().filter(|(id, _)| *id != myself);
-        others.for_each(|(id, state)| self.replica.pool.disks().record(*id, *state));
+        others.for_each(|(id, state)| self.replica.pool.disk_states().record(*id, *state));
         self.replica.is_fenced()
     }
 }
 
 /// Returns the voters of a cluster of two, and otherwise an empty set.
-fn two_voters(membership: &Membership) -> BTreeSet<u64> {
+fn voters_if_exactly_two(membership: &Membership) -> BTreeSet<u64> {
     match membership.get_joint_config().as_slice() {
         [only] if only.len() == 2 => only.clone(),
         _ => BTreeSet::new(),
@@ -199,7 +201,7 @@ fn two_voters(membership: &Membership) -> BTreeSet<u64> {
 /// Each new leader searches for the last entry that it shares with this node. It does so with entries, and some of these messages conflict,
 /// in particular on a node that has just joined and has no log yet. A message without entries names the last entry that this node has
 /// acknowledged to the leader, and only this entry must not be missing.
-fn lacks_entries(response: &AppendEntriesResponse, has_entries: bool) -> Option<bool> {
+fn shows_lost_entries(response: &AppendEntriesResponse, has_entries: bool) -> Option<bool> {
     match response {
         AppendEntriesResponse::Conflict if has_entries => None,
         AppendEntriesResponse::Conflict => Some(true),
@@ -223,7 +225,7 @@ mod tests {
             ("some entries that fit", AppendEntriesResponse::PartialSuccess(None), true, Some(false)),
         ];
         for (what, response, has_entries, expected) in table {
-            assert_eq!(lacks_entries(&response, has_entries), expected, "{what}");
+            assert_eq!(shows_lost_entries(&response, has_entries), expected, "{what}");
         }
     }
 }

@@ -30,7 +30,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 /// The leader of the snapshot's term, as recorded in the log. No node has this id.
-const NO_NODE: u64 = 0;
+const PLACEHOLDER_LEADER_ID: u64 = 0;
 /// Time limit of one step that waits for other nodes or for the disk.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit of the whole operation, including the elections and membership changes that interrupt it.
@@ -42,73 +42,75 @@ pub enum IndexJumpError {
     #[error(transparent)]
     Read(#[from] ReadError),
     #[error("read the state")]
-    State(#[from] StateError),
+    ReadState(#[from] StateError),
     #[error("this node has no vote, so it cannot lead; send the request to a voter (`konsulctl cluster peers`)")]
-    Learner,
+    NotVoter,
     #[error("make this node the leader")]
-    Transfer(#[source] TransferError),
+    TransferLeadership(#[source] TransferError),
     #[error("change the voters")]
-    Votes(#[source] Box<RaftError<TypeConfig, ClientWriteError<TypeConfig>>>),
+    ChangeVoters(#[source] Box<RaftError<TypeConfig, ClientWriteError<TypeConfig>>>),
     #[error("write the snapshot that ends at the higher index")]
-    Snapshot(#[source] io::Error),
+    WriteSnapshot(#[source] io::Error),
     #[error("{what} for {waited_ms} ms; try again")]
     TimedOut { what: &'static str, waited_ms: u64 },
     #[error("this node is stopping; send the request to another one")]
     Stopping,
 }
 
-fn timed_out(what: &'static str, waited: Duration) -> IndexJumpError {
+fn timeout_error(what: &'static str, waited: Duration) -> IndexJumpError {
     IndexJumpError::TimedOut { what, waited_ms: millis(waited) }
 }
 
 /// Ensures that the log is beyond `least`. If it is not, it continues after `to`.
-pub async fn continue_beyond(consensus: &Consensus, least: Index, to: Index) -> Result<(), IndexJumpError> {
-    let Inner { replica, proposer, reads, membership, .. } = &*consensus.inner;
-    IndexJump { replica, proposer, reads, membership }.ensure_beyond(least, to).await
+pub async fn ensure_log_beyond(consensus: &Consensus, least: Index, to: Index) -> Result<(), IndexJumpError> {
+    let Inner { replica, proposer, reads: read_gate, membership, .. } = &*consensus.inner;
+    IndexJump { replica, proposer, read_gate, membership }.ensure_log_beyond(least, to).await
 }
 
 /// The parts of consensus that take part when the log continues at a higher index.
 struct IndexJump<'c> {
     replica: &'c Replica,
     proposer: &'c Proposer,
-    reads: &'c ReadGate,
+    read_gate: &'c ReadGate,
     membership: &'c Membership,
 }
 
 impl IndexJump<'_> {
-    async fn ensure_beyond(&self, least: Index, to: Index) -> Result<(), IndexJumpError> {
+    async fn ensure_log_beyond(&self, least: Index, to: Index) -> Result<(), IndexJumpError> {
         let started = Instant::now();
         loop {
-            let permit = self.reads.permit(Consistency::Leader).await?;
-            if self.reads.view(&permit)?.applied()? >= least {
+            let permit = self.read_gate.permit(Consistency::Leader).await?;
+            if self.read_gate.view(&permit)?.applied_index()? >= least {
                 return Ok(());
             }
-            if self.replica.leads() {
+            if self.replica.claims_leadership() {
                 self.jump(to.max(least)).await?;
             } else {
-                self.take_the_lead().await?;
+                self.become_leader().await?;
             }
             if started.elapsed() > JUMP_TIMEOUT {
-                return Err(timed_out("the leader or the members changed repeatedly", started.elapsed()));
+                return Err(timeout_error("the leader or the members changed repeatedly", started.elapsed()));
             }
             tokio::time::sleep(RETRY_BACKOFF_MIN).await;
         }
     }
 
     /// Moves leadership to this node, also from a leader with an earlier version, which does not support the next steps.
-    async fn take_the_lead(&self) -> Result<(), IndexJumpError> {
+    async fn become_leader(&self) -> Result<(), IndexJumpError> {
         match self.membership.transfer_leadership(Some(&self.replica.identity.node_id.to_string())).await {
-            Err(TransferError::Learner { .. }) => Err(IndexJumpError::Learner),
-            Err(error @ (TransferError::NoSuchMember { .. } | TransferError::Alone | TransferError::Full { .. })) => {
-                Err(IndexJumpError::Transfer(error))
-            }
+            Err(TransferError::TargetIsLearner { .. }) => Err(IndexJumpError::NotVoter),
+            Err(
+                error @ (TransferError::NoSuchMember { .. }
+                | TransferError::NoOtherVoter
+                | TransferError::TargetDiskFull { .. }),
+            ) => Err(IndexJumpError::TransferLeadership(error)),
             // The caller checks again which node leads.
             Ok(_)
             | Err(
                 TransferError::NoLeader
                 | TransferError::AlreadyLeads { .. }
-                | TransferError::Stalled { .. }
-                | TransferError::Unfit { .. }
+                | TransferError::TargetDiskStalled { .. }
+                | TransferError::TargetUnhealthy { .. }
                 | TransferError::TimedOut { .. },
             ) => Ok(()),
         }
@@ -116,11 +118,12 @@ impl IndexJump<'_> {
 
     /// Continues the log as the leader. A return without an error does not mean success, so the caller checks the log.
     async fn jump(&self, to: Index) -> Result<(), IndexJumpError> {
-        let Some(_turn) = self.membership.change_permit().await else { return Err(IndexJumpError::Stopping) };
-        let Some(seen) = self.membership.leader_view()?.filter(|seen| seen.is_committed && !seen.joint) else {
+        let Some(_turn) = self.membership.acquire_change_permit().await else { return Err(IndexJumpError::Stopping) };
+        let Some(seen) = self.membership.leader_view()?.filter(|seen| seen.is_committed && !seen.is_joint_config)
+        else {
             return Ok(());
         };
-        let voters: BTreeSet<u64> = seen.members.iter().filter(|member| member.voter).map(|m| m.peer.id).collect();
+        let voters: BTreeSet<u64> = seen.members.iter().filter(|member| member.is_voter).map(|m| m.peer.id).collect();
         let alone = BTreeSet::from([self.replica.identity.node_id]);
         tracing::info!(to = to.get(), ?voters, "the log continues at a higher index");
         if voters == alone {
@@ -140,8 +143,8 @@ impl IndexJump<'_> {
         let change = self.replica.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters.clone()), true);
         let changed = timeout(STEP_TIMEOUT, change)
             .await
-            .map_err(|_| timed_out("the change of voters was not committed", STEP_TIMEOUT))?;
-        changed.map(drop).map_err(|error| IndexJumpError::Votes(Box::new(error)))
+            .map_err(|_| timeout_error("the change of voters was not committed", STEP_TIMEOUT))?;
+        changed.map(drop).map_err(|error| IndexJumpError::ChangeVoters(Box::new(error)))
     }
 
     /// Returns the votes when a majority has the snapshot. A voter that is away also gets its vote back, and receives the snapshot later.
@@ -158,7 +161,7 @@ impl IndexJump<'_> {
                 return self.set_voters(voters).await;
             }
             if waited > STEP_TIMEOUT {
-                return Err(timed_out("too few members received the snapshot", waited));
+                return Err(timeout_error("too few members received the snapshot", waited));
             }
             tokio::time::sleep(RETRY_BACKOFF_MIN).await;
         }
@@ -167,25 +170,26 @@ impl IndexJump<'_> {
     /// Continues the log as the only voter. Writes wait meanwhile, as they do during an election.
     async fn jump_as_only_voter(&self, to: Index) -> Result<(), IndexJumpError> {
         let closing = timeout(STEP_TIMEOUT, self.proposer.pause_writes());
-        let _closed = closing.await.map_err(|_| timed_out("pending writes did not complete", STEP_TIMEOUT))?;
+        let _closed = closing.await.map_err(|_| timeout_error("pending writes did not complete", STEP_TIMEOUT))?;
         let (view, last_membership) = self.fully_applied_view().await?;
-        let continues = position_of(&view)?.0;
+        let index_jump_from = position_of(&view)?.0;
         // The snapshot has a term of its own, so that terms and indexes increase together.
         let term = self.replica.raft.metrics().borrow_watched().current_term + 1;
-        let last = LogId::new(CommittedLeaderId { term, node_id: NO_NODE }, to.get());
+        let last = LogId::new(CommittedLeaderId { term, node_id: PLACEHOLDER_LEADER_ID }, to.get());
         let meta = SnapshotMeta { last_log_id: Some(last), last_membership };
         let (state, of_snapshot) = (self.replica.state().clone(), meta.clone());
-        let written = tokio::task::spawn_blocking(move || state.snapshots().write_for_jump(&of_snapshot, &view)).await;
+        let written =
+            tokio::task::spawn_blocking(move || state.snapshots().write_for_index_jump(&of_snapshot, &view)).await;
         let written = written.map_err(io::Error::other).and_then(|written| written.map_err(io::Error::other));
-        let snapshot = SnapshotFile { continues, ..written.map_err(IndexJumpError::Snapshot)?.file };
-        let vote = Vote { leader_id: LeaderId { term, node_id: NO_NODE }, committed: true };
+        let snapshot = SnapshotFile { index_jump_from, ..written.map_err(IndexJumpError::WriteSnapshot)?.file };
+        let vote = Vote { leader_id: LeaderId { term, node_id: PLACEHOLDER_LEADER_ID }, committed: true };
         let installed = self.replica.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
         installed.map_err(|_| IndexJumpError::Stopping)?;
         self.replica.raft.trigger().elect(false).await.map_err(|_| IndexJumpError::Stopping)?;
         let started = Instant::now();
-        while self.replica.role() != Role::Leader || !self.replica.contact().is_leader {
+        while self.replica.role() != Role::Leader || !self.replica.leader_contact().is_leader {
             if started.elapsed() > STEP_TIMEOUT {
-                return Err(timed_out("this node did not become the leader again", STEP_TIMEOUT));
+                return Err(timeout_error("this node did not become the leader again", STEP_TIMEOUT));
             }
             tokio::time::sleep(RETRY_BACKOFF_MIN).await;
         }
@@ -203,7 +207,7 @@ impl IndexJump<'_> {
                 return Ok((view, membership));
             }
             if started.elapsed() > STEP_TIMEOUT {
-                return Err(timed_out("the log was not applied", STEP_TIMEOUT));
+                return Err(timeout_error("the log was not applied", STEP_TIMEOUT));
             }
             tokio::time::sleep(RETRY_BACKOFF_MIN).await;
         }

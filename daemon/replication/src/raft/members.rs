@@ -25,9 +25,9 @@ pub trait MemberService: Send + Sync {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MemberCallError {
     #[error("ask {name}: {why}")]
-    Call { name: String, why: String },
+    NoResponse { name: String, why: String },
     #[error("{name} does not support the request: {why}; it may run an older version")]
-    Unreadable { name: String, why: String },
+    UnsupportedRequest { name: String, why: String },
 }
 
 /// Sends a request to another member. Returns the response of its [`MemberService`].
@@ -38,11 +38,13 @@ pub(super) async fn call_member(
     limit: Duration,
 ) -> Result<Bytes, MemberCallError> {
     let name = peer.info.name.clone();
-    match replica.call(peer, &Request::Member { request }, limit).await {
+    match replica.call(peer, &Request::MemberService { request }, limit).await {
         Ok(ServiceResponse(response)) => Ok(response),
-        Err(CallFailed::Call(error)) => Err(MemberCallError::Call { name, why: failure_cause(&error) }),
-        Err(CallFailed::Refused(Refusal::Unreadable(why))) => Err(MemberCallError::Unreadable { name, why }),
-        Err(error) => Err(MemberCallError::Unreadable { name, why: error.to_string() }),
+        Err(CallFailed::Transport(error)) => Err(MemberCallError::NoResponse { name, why: failure_cause(&error) }),
+        Err(CallFailed::Refused(Refusal::UnreadableRequest(why))) => {
+            Err(MemberCallError::UnsupportedRequest { name, why })
+        }
+        Err(error) => Err(MemberCallError::UnsupportedRequest { name, why: error.to_string() }),
     }
 }
 

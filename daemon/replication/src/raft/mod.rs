@@ -30,42 +30,42 @@ mod upgrade;
 mod version_range;
 
 pub use announcer::{Announcer, DuplicateProcess};
-pub use comparison::{CompareError, StateComparison};
+pub use comparison::{CompareError, StateComparer};
 pub use config::{RaftConfig, StartError, Timing};
 pub use consistency::Consistency;
-pub use index_jump::{IndexJumpError, continue_beyond};
+pub use index_jump::{IndexJumpError, ensure_log_beyond};
 pub use members::{MemberCallError, MemberService, RequestingMember};
 pub use membership::{
-    AdmitError, AutopilotConfig, Change, ChangeError, LeaderFault, LeaderView, MemberDisks, MemberFault, Membership,
-    ObservedMember, Position, RecordError, StoredAutopilotConfig, TransferError,
+    AdmitError, AutopilotConfig, Change, ChangeError, LeaderFault, LeaderView, LogPosition, MemberDisks, MemberFault,
+    Membership, ObservedMember, RecordWriteError, StoredAutopilotConfig, TransferError,
 };
 pub use messages::{
-    Committed, Comparison, Completion, DiskSpeed, EntryRefusal, FenceStatus, MemberDigest, MemberReport,
-    MemberStanding, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest, NotCommitted, Progress,
+    Committed, ComparisonResult, Completion, DiskSpeed, EntryRefusal, FenceStatus, MemberDigest, MemberReport,
+    MembershipError, MembershipOp, MembershipOutcome, MembershipRequest, MembershipStatus, NotCommitted, Progress,
 };
-pub use propose_at::propose_at;
+pub use propose_at::propose_at_address;
 pub use proposer::ProposeError;
 pub use quorum_contact::QuorumContact;
 pub use reach::probe_member;
 pub use reads::{ReadError, ReadPermit};
-pub use replica::{Contact, MemberStatus, Peer, Role, Status, node_uuid};
+pub use replica::{LeaderContact, MemberStatus, Peer, Role, Status, node_uuid};
 pub use server::PeerServer;
 pub use sessions::SessionRenewal;
 pub use snapshot::SnapshotInfo;
 pub use upgrade::{BinaryInfo, MemberBinary, UpgradeError, UpgradeState, finalize_upgrade, upgrade_state};
-pub use version_range::{ReportedVersion, SupportedVersions};
+pub use version_range::{ReportedClusterVersion, SupportedVersions};
 
 use crate::clock::Clock;
 use crate::metrics::ReplicationMetrics;
 use crate::peer::{DiskStates, Pool};
 use crate::raft_types::{Entry, NodeInfo};
-use crate::storage::{Identity, Space, StateStore, Storage};
+use crate::storage::{Identity, SpaceMonitor, StateStore, Storage};
 use crate::systemd::WatchedThread;
 use crate::telemetry::events;
 use crate::watch::Watches;
 use arc_swap::ArcSwap;
-use config::Settings;
-use disks::DiskMonitor;
+use config::RuntimeSettings;
+use disks::DiskRollbackMonitor;
 use futures_util::future::BoxFuture;
 use konsul_state::{ExpireSessions, NotApplied, Proposal, StateError, View};
 use proposer::Proposer;
@@ -79,13 +79,13 @@ use tokio::sync::watch;
 use tracker::{CoreLiveness, Gauges};
 
 /// The parts that consensus is built from.
-pub struct Parts {
+pub struct ConsensusInputs {
     pub config: RaftConfig,
     pub storage: Storage,
     pub identity: Identity,
     pub info: NodeInfo,
     pub pool: Pool,
-    pub space: Arc<Space>,
+    pub space: Arc<SpaceMonitor>,
     pub metrics: ReplicationMetrics,
     pub clock: Clock,
 }
@@ -102,8 +102,8 @@ struct Inner {
     reads: ReadGate,
     membership: Membership,
     announcer: Announcer,
-    comparison: StateComparison,
-    disks: DiskMonitor,
+    comparison: StateComparer,
+    disk_monitor: DiskRollbackMonitor,
     member_disks: MemberDisks,
     sessions: SessionRenewal,
     server: PeerServer,
@@ -115,8 +115,8 @@ impl Consensus {
     /// Starts the raft core on the current runtime. `form` means that this node is the first of a new cluster.
     ///
     /// An `async fn` is compiled in the crate that polls it. With the box, openraft is compiled once, and as part of this crate.
-    pub fn start(parts: Parts, form: bool) -> BoxFuture<'static, Result<Consensus, StartError>> {
-        Box::pin(assemble(parts, form))
+    pub fn start(parts: ConsensusInputs, form: bool) -> BoxFuture<'static, Result<Consensus, StartError>> {
+        Box::pin(start_consensus(parts, form))
     }
 
     /// Returns the part that reads and changes the membership.
@@ -130,12 +130,12 @@ impl Consensus {
     }
 
     /// Returns the part that compares the states of all members.
-    pub fn comparison(&self) -> &StateComparison {
+    pub fn comparison(&self) -> &StateComparer {
         &self.inner.comparison
     }
 
     /// Returns the part that answers the other members.
-    pub fn server(&self) -> &PeerServer {
+    pub fn peer_server(&self) -> &PeerServer {
         &self.inner.server
     }
 
@@ -148,8 +148,8 @@ impl Consensus {
     }
 
     /// Writes a command in a log entry of its own, for a transaction that returns much data.
-    pub async fn propose_alone<P: Proposal>(&self, proposal: &P) -> Result<Committed<P::Outcome>, ProposeError> {
-        self.inner.proposer.propose_alone(proposal).await
+    pub async fn propose_ungrouped<P: Proposal>(&self, proposal: &P) -> Result<Committed<P::Outcome>, ProposeError> {
+        self.inner.proposer.propose_ungrouped(proposal).await
     }
 
     /// Ends sessions that were not renewed in time, as the leader of this term only, because a later leader may have renewed them.
@@ -164,8 +164,11 @@ impl Consensus {
 
     /// Proposes this command to every other member until one commits it as the leader. This is for a node that no longer follows a leader.
     /// `None` means that no member leads a majority, or that no member answers.
-    pub async fn propose_to_any<P: Proposal>(&self, proposal: &P) -> Option<(Peer, Result<P::Outcome, NotApplied>)> {
-        self.inner.proposer.propose_to_any(proposal).await
+    pub async fn propose_via_any_member<P: Proposal>(
+        &self,
+        proposal: &P,
+    ) -> Option<(Peer, Result<P::Outcome, NotApplied>)> {
+        self.inner.proposer.propose_via_any_member(proposal).await
     }
 
     /// Returns a permit to read. Waits until this node may answer with this consistency. Without a leader, it waits as long as `raft.hold`
@@ -195,8 +198,8 @@ impl Consensus {
     }
 
     /// Returns an error if the cluster version is lower than `since`, the version that introduced a feature.
-    pub fn check_version(&self, since: u32) -> Result<(), ProposeError> {
-        Ok(self.inner.proposer.check_version(since)?)
+    pub fn require_cluster_version(&self, since: u32) -> Result<(), ProposeError> {
+        Ok(self.inner.proposer.require_cluster_version(since)?)
     }
 
     /// Returns the identity of this node.
@@ -210,8 +213,8 @@ impl Consensus {
     }
 
     /// Returns this node's knowledge of its leader. This reads only a few atomics.
-    pub fn contact(&self) -> Contact {
-        self.inner.replica.contact()
+    pub fn leader_contact(&self) -> LeaderContact {
+        self.inner.replica.leader_contact()
     }
 
     /// Returns the acknowledged leader, if one is known.
@@ -250,18 +253,18 @@ impl Consensus {
     }
 
     /// Builds a snapshot of this node's state now.
-    pub async fn snapshot(&self) -> Result<SnapshotInfo, ReadError> {
+    pub async fn build_snapshot(&self) -> Result<SnapshotInfo, ReadError> {
         snapshot::build(&self.inner.replica).await
     }
 
     /// Returns the reason why this node answers no clients, if it is fenced.
-    pub fn fenced(&self) -> Option<String> {
-        self.inner.replica.fenced()
+    pub fn fence_reason(&self) -> Option<String> {
+        self.inner.replica.fence_reason()
     }
 
     /// Returns the reasons why this node is not ready to serve, one sentence each. Empty means that it is ready.
-    pub fn not_ready(&self) -> Vec<String> {
-        self.inner.replica.not_ready()
+    pub fn not_ready_reasons(&self) -> Vec<String> {
+        self.inner.replica.not_ready_reasons()
     }
 
     /// Records that this node has applied everything that the leader had committed when it was asked.
@@ -271,8 +274,8 @@ impl Consensus {
 
     /// Returns the reason why this node is not ready although it hears a leader: until it has caught up, its state may be old. `None` if it
     /// has.
-    pub fn not_caught_up(&self) -> Option<String> {
-        let is_behind = self.contact().known_leader && !self.inner.replica.participation.has_caught_up();
+    pub fn not_caught_up_reason(&self) -> Option<String> {
+        let is_behind = self.leader_contact().is_leader_known && !self.inner.replica.participation.has_caught_up();
         is_behind.then(|| "the node has not caught up with its leader since its start".to_owned())
     }
 
@@ -282,18 +285,18 @@ impl Consensus {
     }
 
     /// Returns this node's knowledge of the disks of the other members.
-    pub fn disks(&self) -> &DiskStates {
-        self.inner.replica.pool.disks()
+    pub fn peer_disk_states(&self) -> &DiskStates {
+        self.inner.replica.pool.disk_states()
     }
 
     /// Waits until this node detects that its disk was restored to an older state. Returns how it was detected.
     pub async fn until_disk_rollback(&self) -> String {
-        self.inner.disks.until_rollback().await
+        self.inner.disk_monitor.until_own_rollback().await
     }
 
     /// Waits until this node learns that it no longer belongs to the cluster. Returns the reason as text for users.
-    pub async fn departure(&self) -> String {
-        self.inner.replica.participation.departure().await
+    pub async fn until_departed(&self) -> String {
+        self.inner.replica.participation.until_departed().await
     }
 
     /// Whether this node leaves, or has left, because one of its clients asked for that.
@@ -302,14 +305,14 @@ impl Consensus {
     }
 
     /// Whether this node no longer belongs to the cluster because the cluster continued without it, and not because it was removed.
-    pub fn is_left_behind(&self) -> bool {
-        self.inner.replica.participation.is_left_behind()
+    pub fn is_excluded_by_recovery(&self) -> bool {
+        self.inner.replica.participation.is_excluded_by_recovery()
     }
 
     /// Returns the threads and tasks that must make progress for this node to work: the log writer, the apply thread, and the raft core.
     pub fn watched_threads(&self) -> [WatchedThread; 3] {
         let storage = &self.inner.replica.storage;
-        [storage.log.watched(), storage.state.watched(), self.inner.liveness.watched()]
+        [storage.log.watched_thread(), storage.state.watched_thread(), self.inner.liveness.watched_thread()]
     }
 
     /// Updates the gauges before a scrape. The values of this node are then current; those of peers are at most half a second old.
@@ -318,8 +321,8 @@ impl Consensus {
     }
 
     /// Waits until the raft core or the storage has failed, and returns the reason. The node must stop then.
-    pub async fn failure(&self) -> String {
-        self.inner.replica.participation.failure().await
+    pub async fn until_failed(&self) -> String {
+        self.inner.replica.participation.until_failed().await
     }
 
     /// Stops the raft core, then syncs and closes the storage.
@@ -327,9 +330,9 @@ impl Consensus {
         let replica = &self.inner.replica;
         replica.tasks.stop.cancel();
         // The raft core may wait for such a write, and has to end first.
-        replica.storage.log.stop_waiting();
-        self.inner.membership.close();
-        self.inner.liveness.until_idle().await;
+        replica.storage.log.stop_waiting_for_space();
+        self.inner.membership.stop_changes();
+        self.inner.liveness.until_no_probe_open().await;
         if let Err(error) = replica.raft.shutdown().await {
             tracing::error!(%error, "the raft core ended with an error");
         }
@@ -350,8 +353,8 @@ impl Consensus {
 
 /// Returns the log entries after `after` that this node has applied, up to `bytes_max` bytes. `None` means that they are no longer in its
 /// log. This reads files.
-pub fn log_after(consensus: &Consensus, after: u64, bytes_max: usize) -> io::Result<Option<Vec<Entry>>> {
-    let end = consensus.watches().applied().get() + 1;
+pub fn applied_entries_after(consensus: &Consensus, after: u64, bytes_max: usize) -> io::Result<Option<Vec<Entry>>> {
+    let end = consensus.watches().applied_index().get() + 1;
     consensus.inner.replica.storage.log.entries(after + 1, end, bytes_max)
 }
 
@@ -362,33 +365,33 @@ pub fn lag_time(consensus: &Consensus, index: u64) -> Option<Duration> {
 
 /// Whether this node is stalled while another server is clearly faster.
 pub fn is_outpaced(consensus: &Consensus) -> bool {
-    consensus.inner.replica.meter().is_outpaced()
+    consensus.inner.replica.progress_meter().is_outpaced()
 }
 
 /// Waits until this node is stalled while another server is clearly faster.
 pub async fn until_outpaced(consensus: &Consensus) {
-    consensus.inner.replica.meter().until_outpaced().await;
+    consensus.inner.replica.progress_meter().until_outpaced().await;
 }
 
 /// Prepares for a stop of this node: it transfers leadership, and in an outage its requests no longer wait for a leader.
 pub async fn begin_drain(consensus: &Consensus) {
     consensus.inner.replica.participation.set_draining();
-    consensus.membership().hand_over().await;
+    consensus.membership().hand_over_leadership().await;
     // Distant members may still have writes on the way to this node, if it led a moment ago.
     tokio::time::sleep(consensus.inner.replica.storage.log.election_grace().network_time()).await;
 }
 
 /// Builds the replica and the parts on top of it, and starts their tasks.
-async fn assemble(parts: Parts, form: bool) -> Result<Consensus, StartError> {
+async fn start_consensus(parts: ConsensusInputs, form: bool) -> Result<Consensus, StartError> {
     let inflight_bytes_max = parts.config.inflight_bytes_max;
     let hints = parts.config.address_hints.clone();
-    let replica = Arc::new(build(parts).await?);
+    let replica = Arc::new(build_replica(parts).await?);
     let proposer = Proposer::new(Arc::clone(&replica), inflight_bytes_max);
     let reads = ReadGate::new(Arc::clone(&replica));
     let membership = Membership::new(Arc::clone(&replica), proposer.clone());
     let announcer = Announcer::new(Arc::clone(&replica), membership.clone(), hints);
-    let comparison = StateComparison::new(Arc::clone(&replica), proposer.clone(), membership.clone());
-    let disks = DiskMonitor::new(Arc::clone(&replica));
+    let comparison = StateComparer::new(Arc::clone(&replica), proposer.clone(), membership.clone());
+    let disk_monitor = DiskRollbackMonitor::new(Arc::clone(&replica));
     let sessions = SessionRenewal { replica: Arc::clone(&replica) };
     let server = PeerServer {
         replica: Arc::clone(&replica),
@@ -397,21 +400,21 @@ async fn assemble(parts: Parts, form: bool) -> Result<Consensus, StartError> {
         membership: membership.clone(),
         announcer: announcer.clone(),
         comparison: comparison.clone(),
-        disks: disks.clone(),
+        disk_monitor: disk_monitor.clone(),
         sessions: sessions.clone(),
     };
     // This must happen before the first connection.
-    disks.watch_disks();
+    disk_monitor.enable_detection();
     replica.raft.run();
     let gauges = Gauges { replica: Arc::clone(&replica), proposer: proposer.clone(), log_ends: Arc::default() };
     let liveness = CoreLiveness::start(&replica);
     tracker::start(&replica, &announcer, &gauges, form);
     let member_disks = MemberDisks::new(Arc::clone(&replica));
-    replica.tasks.spawn(member_disks.clone().watch_space());
+    replica.tasks.spawn(member_disks.clone().watch_space_elsewhere());
     if form {
         let first = BTreeMap::from([(replica.identity.node_id, replica.info())]);
         let formed = replica.raft.initialize(first).await;
-        formed.map_err(|source| StartError::Form { source: Box::new(source) })?;
+        formed.map_err(|source| StartError::FormCluster { source: Box::new(source) })?;
     }
     let inner = Inner {
         replica,
@@ -420,7 +423,7 @@ async fn assemble(parts: Parts, form: bool) -> Result<Consensus, StartError> {
         membership,
         announcer,
         comparison,
-        disks,
+        disk_monitor,
         member_disks,
         sessions,
         server,
@@ -431,17 +434,17 @@ async fn assemble(parts: Parts, form: bool) -> Result<Consensus, StartError> {
 }
 
 /// Builds the raft core, which does not run yet.
-async fn build(parts: Parts) -> Result<Replica, StartError> {
-    let Parts { config, storage, identity, info, pool, space, metrics, clock } = parts;
+async fn build_replica(parts: ConsensusInputs) -> Result<Replica, StartError> {
+    let ConsensusInputs { config, storage, identity, info, pool, space, metrics, clock } = parts;
     let core = config.to_openraft(&uuid::Uuid::from_bytes(identity.cluster_id).to_string())?;
     pool.set_election_grace(storage.log.election_grace().clone());
     let built = Raft::build(identity.node_id, core, pool.clone(), storage.log.clone(), storage.state.clone()).await;
-    let raft = built.map_err(|source| StartError::Build { source })?;
+    let raft = built.map_err(|source| StartError::RaftCore { source })?;
     let state = storage.state.store();
-    if let Ok(applied) = state.view().and_then(|view| view.applied()) {
+    if let Ok(applied) = state.view().and_then(|view| view.applied_index()) {
         state.watches().publish(applied, &konsul_state::Changes::default());
     }
-    let fenced = storage.fence.why();
+    let fenced = storage.fence.reason();
     metrics.raft.fenced.set(u64::from(fenced.is_some()));
     if let Some(why) = fenced {
         tracing::error!(message_id = events::NODE_FENCED, %why, "fenced since before the start");
@@ -454,7 +457,7 @@ async fn build(parts: Parts) -> Result<Replica, StartError> {
         pool,
         identity,
         info: ArcSwap::from_pointee(info),
-        settings: Settings::of(&config),
+        settings: RuntimeSettings::from_config(&config),
         clock,
         metrics,
         tasks,

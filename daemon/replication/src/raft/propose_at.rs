@@ -3,13 +3,13 @@
 use super::messages::{Committed, NotCommitted, PeerResponse as _, PeerResult, Request};
 use crate::peer::Pool;
 use bytes::Bytes;
-use konsul_api::error::innermost;
+use konsul_api::error::root_cause_text;
 use konsul_state::Proposal;
 use std::time::Duration;
 
 /// Proposes a command to the member at this address, which has to be the leader. The error is the reason in words. After an error, the
 /// command may still be committed.
-pub async fn propose_at<P: Proposal>(
+pub async fn propose_at_address<P: Proposal>(
     pool: &Pool,
     address: &str,
     proposal: &P,
@@ -18,7 +18,7 @@ pub async fn propose_at<P: Proposal>(
     let mut command = Vec::new();
     proposal.encode(&mut command);
     let request = Bytes::from(Request::Propose { command: &command }.encode());
-    let (_, response) = pool.call_at(address, request, limit).await.map_err(|error| innermost(&error))?;
+    let (_, response) = pool.call_address(address, request, limit).await.map_err(|error| root_cause_text(&error))?;
     let response =
         PeerResult::<Result<Committed, NotCommitted>>::decode(&response).map_err(|error| error.to_string())?;
     let committed = response.map_err(|refusal| refusal.to_string())?.map_err(|error| error.to_string())?;

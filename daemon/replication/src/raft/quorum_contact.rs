@@ -11,22 +11,22 @@ use openraft::Instant;
 use std::time::Duration;
 
 /// A new leader sends heartbeats for this many leases without an acknowledgement, because it has to connect first.
-const LEASES_TO_CONNECT: u32 = 3;
+const CONNECT_GRACE_LEASES: u32 = 3;
 /// A leader without contact is silent for this many leases, which is enough for an election. Then it tries again for as long.
-const LEASES_SILENT: u32 = 2;
+const HEARTBEAT_PAUSE_LEASES: u32 = 2;
 
 /// The contact of a leader with its majority. `I` is the clock.
 #[derive(Debug)]
 pub struct QuorumContact<I = openraft_rt_tokio::TokioInstant> {
     lease: Duration,
-    term: Option<Term<I>>,
+    term: Option<TermContact<I>>,
 }
 
 #[derive(Debug)]
-struct Term<I> {
+struct TermContact<I> {
     number: u64,
     /// The time of the newest request that a majority has acknowledged.
-    acked: Option<I>,
+    acked_request_at: Option<I>,
     contact_until: I,
 }
 
@@ -38,12 +38,12 @@ impl<I: Instant> QuorumContact<I> {
     /// Records the newest acknowledgement of the leader of this term. Returns by how much the contact outlasts the lease.
     pub fn observe(&mut self, number: u64, acked: Option<I>, now: I) -> Duration {
         self.term.take_if(|term| term.number != number);
-        let contact_until = now + self.lease * LEASES_TO_CONNECT;
-        let term = self.term.get_or_insert(Term { number, acked: None, contact_until });
+        let contact_until = now + self.lease * CONNECT_GRACE_LEASES;
+        let term = self.term.get_or_insert(TermContact { number, acked_request_at: None, contact_until });
         let Some(acked) = acked else { return Duration::ZERO };
         let delay = now.saturating_duration_since(acked);
         // A leader whose acknowledgements are always too late for a lease can do nothing, and has to give way.
-        if term.acked.replace(acked) != Some(acked) && delay < self.lease {
+        if term.acked_request_at.replace(acked) != Some(acked) && delay < self.lease {
             term.contact_until = now + delay + self.lease;
         }
         term.contact_until.saturating_duration_since(acked + self.lease)
@@ -53,7 +53,7 @@ impl<I: Instant> QuorumContact<I> {
     pub fn sends_heartbeats(&self, now: I) -> bool {
         let Some(term) = self.term.as_ref().filter(|term| now >= term.contact_until) else { return true };
         let without_contact = now.saturating_duration_since(term.contact_until);
-        (without_contact.as_nanos() / (self.lease * LEASES_SILENT).as_nanos()) % 2 == 1
+        (without_contact.as_nanos() / (self.lease * HEARTBEAT_PAUSE_LEASES).as_nanos()) % 2 == 1
     }
 }
 
@@ -65,7 +65,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn the_grace_period_follows_the_distance_and_ends_with_the_acknowledgements() {
+    fn the_grace_period_follows_the_latency_and_ends_with_the_acknowledgements() {
         let start = TokioInstant::now();
         let at = |ms: u32| start + MS * ms;
         for (round_trip, grace) in [(1, 2), (150, 300)] {

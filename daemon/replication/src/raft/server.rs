@@ -1,12 +1,13 @@
 //! Handles the requests of other members: openraft's messages, and our own.
 
 use super::announcer::{Announcer, addresses_in_use};
-use super::comparison::StateComparison;
-use super::disks::DiskMonitor;
+use super::comparison::StateComparer;
+use super::disks::DiskRollbackMonitor;
 use super::members::{MemberService, RequestingMember};
 use super::membership::{Membership, begin_transfer, relay_report};
 use super::messages::{
-    Fenced, LastVote, PeerResponse, Refusal, Report, Request, ServiceResponse, SessionRenewed, SessionTimes,
+    EncodedAutopilotReport, IsFenced, LastVote, PeerResponse, Refusal, RemainingTtls, Request, ServiceResponse,
+    SessionRenewed,
 };
 use super::proposer::Proposer;
 use super::reads::ReadGate;
@@ -30,8 +31,8 @@ pub struct PeerServer {
     pub(super) reads: ReadGate,
     pub(super) membership: Membership,
     pub(super) announcer: Announcer,
-    pub(super) comparison: StateComparison,
-    pub(super) disks: DiskMonitor,
+    pub(super) comparison: StateComparer,
+    pub(super) disk_monitor: DiskRollbackMonitor,
     pub(super) sessions: SessionRenewal,
 }
 
@@ -43,19 +44,19 @@ impl PeerServer {
         leader: QuorumStatus,
     ) -> Result<AppendEntriesResponse, String> {
         self.check_no_rollback()?;
-        self.replica.meter().learn_committed(request.leader_commit.map_or(0, |id| id.index));
+        self.replica.progress_meter().learn_committed(request.leader_commit.map_or(0, |id| id.index));
         if !request.entries.is_empty() && self.replica.space.is_critical() {
             // Sending no response is better than a failed flush, which stops the node.
-            let why = self.replica.space.disk_full().unwrap_or_default();
+            let why = self.replica.space.disk_full_reason().unwrap_or_default();
             return Err(format!("no entries are accepted: {why}"));
         }
         let has_entries = !request.entries.is_empty();
-        self.replica.leadership.announce(request.vote.leader_id);
+        self.replica.leadership.record_heard_leader(request.vote.leader_id);
         let (election_grace, is_working) =
-            (self.replica.storage.log.election_grace(), || self.replica.disk().is_working());
-        let response = slow_flush::append(&self.replica.raft, election_grace, request, is_working).await;
+            (self.replica.storage.log.election_grace(), || self.replica.disk_meter().flushes_in_time());
+        let response = slow_flush::handle_append_entries(&self.replica.raft, election_grace, request, is_working).await;
         let response = response.map_err(|e| e.to_string())?;
-        self.disks.record_response(&response, has_entries);
+        self.disk_monitor.track_append_conflicts(&response, has_entries);
         if leader == QuorumStatus::Acknowledged && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.replica.leadership.record_contact();
         }
@@ -76,12 +77,12 @@ impl PeerServer {
     /// Answers a node that asks whether it could win an election.
     pub async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
         self.may_vote(&request)?;
-        self.replica.storage.log.election_grace().allow_pre_vote()?;
+        self.replica.storage.log.election_grace().check_pre_vote_allowed()?;
         self.replica.raft.pre_vote(request).await.map_err(|e| e.to_string())
     }
 
     fn may_vote(&self, request: &VoteRequest) -> Result<(), String> {
-        if let Some(why) = self.replica.fenced() {
+        if let Some(why) = self.replica.fence_reason() {
             return Err(format!("fenced: {why}"));
         }
         // A transfer is requested by the old leader, which has given up its lease before.
@@ -92,17 +93,19 @@ impl PeerServer {
     }
 
     /// Takes over leadership at the request of the leader.
-    pub async fn take_over(&self, request: TransferLeaderRequest) -> Result<TransferLeaderResponse, String> {
-        if let Some(why) = self.replica.fenced() {
+    pub async fn take_over_leadership(&self, request: TransferLeaderRequest) -> Result<TransferLeaderResponse, String> {
+        if let Some(why) = self.replica.fence_reason() {
             return Err(format!("fenced: {why}"));
         }
         let (election_grace, flush) =
-            (self.replica.storage.log.election_grace(), self.replica.disk().next_flush_time());
-        slow_flush::take_over(&self.replica.raft, election_grace, request, flush).await.map_err(|e| e.to_string())
+            (self.replica.storage.log.election_grace(), self.replica.disk_meter().expected_flush_time());
+        slow_flush::handle_leader_transfer(&self.replica.raft, election_grace, request, flush)
+            .await
+            .map_err(|e| e.to_string())
     }
 
     /// Installs a snapshot that was received completely.
-    pub async fn install(
+    pub async fn install_snapshot(
         &self,
         vote: Vote,
         meta: SnapshotMeta,
@@ -123,44 +126,55 @@ impl PeerServer {
             Ok(Request::ProposeTraced { parents, command }) => {
                 self.proposer.propose_for_peer(request.slice_ref(command), &parents).await.encode()
             }
-            Ok(Request::ReadIndex { consistency, voted }) => {
-                let asker = voted.map(|voted| (from.node_id, voted));
-                let index =
-                    if self.replica.leads() { self.reads.read_index_as_leader(consistency, asker).await } else { None };
-                self.replica.pool.send_commit_now();
+            Ok(Request::ReadIndex { consistency, last_vote }) => {
+                let asker = last_vote.map(|last_vote| (from.node_id, last_vote));
+                let index = if self.replica.claims_leadership() {
+                    self.reads.read_index_as_leader(consistency, asker).await
+                } else {
+                    None
+                };
+                self.replica.pool.send_commit_index_now();
                 index.ok_or(Refusal::NotLeader).encode()
             }
-            Ok(Request::Transfer { to }) => begin_transfer(&self.replica, to).await.encode(),
-            Ok(Request::Change { request }) => self.membership.serve_change(request).await.encode(),
-            Ok(Request::Greet { info, process }) => self.announcer.handle_greeting(from, info, process).await.encode(),
-            Ok(Request::Process) => self.announcer.process().encode(),
-            Ok(Request::Addresses) => addresses_in_use(&self.replica).encode(),
+            Ok(Request::TransferLeadership { successor_id }) => {
+                begin_transfer(&self.replica, successor_id).await.encode()
+            }
+            Ok(Request::ChangeMembership { request }) => self.membership.serve_change(request).await.encode(),
+            Ok(Request::Announce { info, run_id }) => {
+                self.announcer.handle_announcement(from, info, run_id).await.encode()
+            }
+            Ok(Request::ProcessRunId) => self.announcer.own_process_id().encode(),
+            Ok(Request::PeerAddresses) => addresses_in_use(&self.replica).encode(),
             Ok(Request::AutopilotReport) => {
-                self.membership.published_report().map(Report).ok_or(Refusal::NotLeader).encode()
+                self.membership.own_autopilot_report().map(EncodedAutopilotReport).ok_or(Refusal::NotLeader).encode()
             }
             Ok(Request::MemberReport) => self.comparison.own_report().encode(),
-            Ok(Request::RelayReport { id }) => relay_report(&self.replica, id).await.encode(),
-            Ok(Request::Verdict { verdict }) => Fenced(self.comparison.apply_verdict(&verdict).await).encode(),
+            Ok(Request::RelayMemberReport { id }) => relay_report(&self.replica, id).await.encode(),
+            Ok(Request::MajorityDigest { majority }) => {
+                IsFenced(self.comparison.apply_majority_digest(&majority).await).encode()
+            }
             // The vote on a disk that was restored to an older state is not the last vote of this node.
             Ok(Request::LastVote) => {
-                LastVote(self.replica.voted().filter(|_| self.replica.rollback_reason().is_none())).encode()
+                LastVote(self.replica.last_vote().filter(|_| self.replica.rollback_reason().is_none())).encode()
             }
-            Ok(Request::Disks { seen }) => Fenced(self.disks.handle_report(&seen)).encode(),
-            Ok(Request::Compare) => self.comparison.compare_for_peer().await.encode(),
+            Ok(Request::ShareDiskStates { disk_by_node }) => {
+                IsFenced(self.disk_monitor.handle_report(&disk_by_node)).encode()
+            }
+            Ok(Request::CompareStates) => self.comparison.compare_for_peer().await.encode(),
             Ok(Request::RenewSession { session }) => {
                 self.sessions.renew_as_leader(session).map(SessionRenewed).ok_or(Refusal::NotLeader).encode()
             }
-            Ok(Request::SessionTimes { sessions }) => {
-                self.sessions.remaining_as_leader(&sessions).map(SessionTimes).ok_or(Refusal::NotLeader).encode()
+            Ok(Request::RemainingTtls { sessions }) => {
+                self.sessions.remaining_ttls_as_leader(&sessions).map(RemainingTtls).ok_or(Refusal::NotLeader).encode()
             }
             Ok(Request::RevocationIndex) => {
                 self.reads.leader_revocation_index().await.ok_or(Refusal::NotLeader).encode()
             }
-            Ok(Request::Member { request: inner }) => match others {
+            Ok(Request::MemberService { request: inner }) => match others {
                 Some(others) => ServiceResponse(others.respond(from, request.slice_ref(inner)).await).encode(),
-                None => Refusal::Unreadable("this node serves no requests of members yet".to_owned()).encode(),
+                None => Refusal::UnreadableRequest("this node serves no requests of members yet".to_owned()).encode(),
             },
-            Err(error) => Refusal::Unreadable(error.to_string()).encode(),
+            Err(error) => Refusal::UnreadableRequest(error.to_string()).encode(),
         }
     }
 }

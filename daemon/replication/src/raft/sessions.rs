@@ -3,7 +3,7 @@
 //! Only a leader with a valid lease answers. Another leader is elected after the lease at the earliest, and gives every session its full
 //! time again. So a renewed session lasts at least as long as its client was promised.
 
-use super::messages::{Request, SessionRenewed, SessionTimes};
+use super::messages::{RemainingTtls, Request, SessionRenewed};
 use super::reads::ReadError;
 use super::replica::{RETRY_BACKOFF_MIN, Replica};
 use konsul_api::time::millis;
@@ -49,7 +49,7 @@ impl SessionRenewal {
     pub async fn revocation_if_behind(&self) -> Index {
         loop {
             tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
-            if self.replica.overdue_entry().is_some()
+            if self.replica.overdue_entry_wait().is_some()
                 && let Some(leader) = self.replica.claimed_leader()
                 && let Ok(index) =
                     self.replica.call(&leader, &Request::RevocationIndex, self.replica.settings.lease * 2).await
@@ -60,23 +60,23 @@ impl SessionRenewal {
     }
 
     /// Returns the remaining time of each session if it is not renewed; `None` if it has no TTL or has ended meanwhile.
-    pub async fn remaining(&self, sessions: &[[u8; 16]]) -> Result<Vec<Option<Duration>>, ReadError> {
+    pub async fn remaining_ttls(&self, sessions: &[[u8; 16]]) -> Result<Vec<Option<Duration>>, ReadError> {
         let mut all = Vec::with_capacity(sessions.len());
         for requested in sessions.chunks(SESSIONS_PER_REQUEST_MAX) {
-            all.extend(self.remaining_of_chunk(requested).await?);
+            all.extend(self.remaining_ttls_of_chunk(requested).await?);
         }
         Ok(all)
     }
 
-    async fn remaining_of_chunk(&self, requested: &[[u8; 16]]) -> Result<Vec<Option<Duration>>, ReadError> {
+    async fn remaining_ttls_of_chunk(&self, requested: &[[u8; 16]]) -> Result<Vec<Option<Duration>>, ReadError> {
         let mut election_grace = LeaderWait::new();
         loop {
             let response = match self.replica.claimed_leader() {
-                None => self.remaining_as_leader(requested),
+                None => self.remaining_ttls_as_leader(requested),
                 Some(leader) => {
-                    let request = Request::SessionTimes { sessions: requested.to_vec() };
+                    let request = Request::RemainingTtls { sessions: requested.to_vec() };
                     let response = self.replica.call(&leader, &request, self.replica.settings.lease * 2).await;
-                    response.ok().map(|SessionTimes(left)| left).filter(|left| left.len() == requested.len())
+                    response.ok().map(|RemainingTtls(left)| left).filter(|left| left.len() == requested.len())
                 }
             };
             match response {
@@ -91,15 +91,15 @@ impl SessionRenewal {
         if !self.can_respond() {
             return None;
         }
-        self.replica.state().session_times().renew(session)
+        self.replica.state().session_expiry().renew(session)
     }
 
     /// Returns the remaining times as the leader, or `None` as above.
-    pub(super) fn remaining_as_leader(&self, sessions: &[[u8; 16]]) -> Option<Vec<Option<Duration>>> {
+    pub(super) fn remaining_ttls_as_leader(&self, sessions: &[[u8; 16]]) -> Option<Vec<Option<Duration>>> {
         if !self.can_respond() {
             return None;
         }
-        self.replica.state().session_times().remaining(sessions)
+        self.replica.state().session_expiry().remaining_ttls(sessions)
     }
 
     fn can_respond(&self) -> bool {
@@ -121,7 +121,7 @@ impl LeaderWait {
     /// Waits before the next attempt, or returns an error if the time is used up.
     async fn pause(&mut self, replica: &Replica) -> Result<(), ReadError> {
         let waited = self.started.elapsed();
-        if waited >= replica.leader_wait() {
+        if waited >= replica.leader_wait_max() {
             return Err(ReadError::NoLeader { waited_ms: millis(waited) });
         }
         replica.leadership.back_off(&mut self.backoff).await;

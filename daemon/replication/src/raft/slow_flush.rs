@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 ///    renewed the leader's vote. So the core is asked whether it still holds this vote, and has renewed it since the request arrived.
 ///
 /// The response therefore means the same as that of openraft, also to a leader of an earlier release. Entries are never answered early.
-pub async fn append<C, SM>(
+pub async fn handle_append_entries<C, SM>(
     raft: &Raft<C, SM>,
     election_grace: &ElectionGrace<InstantOf<C>>,
     request: AppendEntriesRequest<C>,
@@ -76,7 +76,7 @@ where
 /// The other voters leave the successor time for its flushes. The successor campaigns when it has flushed the leader's entries, for which
 /// openraft waits only one election timeout. Trying again is as safe as a delayed message: the leader has given up its lease for the rest
 /// of its term, and openraft ignores the request once this node has another vote.
-pub async fn take_over<C, SM>(
+pub async fn handle_leader_transfer<C, SM>(
     raft: &Raft<C, SM>,
     election_grace: &ElectionGrace<InstantOf<C>>,
     request: TransferLeaderRequest<C>,
@@ -90,7 +90,7 @@ where
     loop {
         let response = raft.handle_transfer_leader(request.clone()).await?;
         let is_behind = matches!(response, Err(TransferLeaderError::LogNotFlushed { .. }));
-        if !is_behind || election_grace.allow_pre_vote().is_ok() {
+        if !is_behind || election_grace.check_pre_vote_allowed().is_ok() {
             return Ok(response);
         }
     }

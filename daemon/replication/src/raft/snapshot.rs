@@ -28,7 +28,7 @@ const VERIFY_DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// Builds a snapshot of this node's state now.
 pub(super) async fn build(replica: &Replica) -> Result<SnapshotInfo, ReadError> {
-    if let Some(why) = replica.fenced() {
+    if let Some(why) = replica.fence_reason() {
         return Err(ReadError::Fenced { why });
     }
     let applied = replica.raft.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);

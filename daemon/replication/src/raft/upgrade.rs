@@ -10,7 +10,7 @@ use konsul_state::{StateError, UpgradeCluster};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberBinary {
     pub peer: Peer,
-    pub voter: bool,
+    pub is_voter: bool,
     pub binary: Result<BinaryInfo, String>,
 }
 
@@ -19,7 +19,7 @@ pub struct MemberBinary {
 pub struct BinaryInfo {
     pub version: String,
     /// The oldest and the newest cluster version that it supports.
-    pub supported: (u32, u32),
+    pub supported_versions: (u32, u32),
 }
 
 /// The progress of an upgrade.
@@ -33,36 +33,36 @@ pub struct UpgradeState {
 #[derive(Debug, thiserror::Error)]
 pub enum UpgradeError {
     #[error("read the cluster version")]
-    State {
+    StateUnreadable {
         #[source]
         source: StateError,
     },
-    #[error("the cluster stays at version {version}: {}", blocked.join("; "))]
-    Blocked { version: u32, blocked: Vec<String> },
+    #[error("the cluster stays at version {version}: {}", reasons.join("; "))]
+    Blocked { version: u32, reasons: Vec<String> },
     #[error("write the cluster version: {0}")]
     Propose(ProposeError),
 }
 
 impl UpgradeState {
     /// Returns the newest version that at least one member supports.
-    pub fn newest(&self) -> u32 {
+    pub fn newest_supported_version(&self) -> u32 {
         let known = self.members.iter().filter_map(|member| member.binary.as_ref().ok());
-        known.map(|binary| binary.supported.1).max().unwrap_or(self.cluster_version).max(self.cluster_version)
+        known.map(|binary| binary.supported_versions.1).max().unwrap_or(self.cluster_version).max(self.cluster_version)
     }
 
     /// Returns why members keep the upgrade from being finalized, one text for each. Empty if there is nothing to finalize.
     pub fn blockers(&self) -> Vec<String> {
-        let newest = self.newest();
+        let newest = self.newest_supported_version();
         if newest == self.cluster_version {
             return Vec::new();
         }
         let why = |member: &MemberBinary| {
             let name = &member.peer.info.name;
             match &member.binary {
-                Ok(binary) if binary.supported.1 >= newest => None,
+                Ok(binary) if binary.supported_versions.1 >= newest => None,
                 Ok(binary) => Some(format!(
                     "{name} runs {}, which supports cluster versions up to {}: install the newer version there",
-                    binary.version, binary.supported.1
+                    binary.version, binary.supported_versions.1
                 )),
                 Err(why) => Some(format!(
                     "the version of {name} is unknown: {why}; start the node, or remove it from the cluster"
@@ -78,8 +78,9 @@ pub async fn upgrade_state(consensus: &Consensus) -> Result<UpgradeState, StateE
     let members = consensus.status().members;
     let examined = members.into_iter().map(|member| async move {
         let binary = consensus.comparison().fetch_report(&member.peer).await;
-        let binary = binary.map(|found| BinaryInfo { version: found.binary_version, supported: found.versions });
-        MemberBinary { peer: member.peer, voter: member.voter, binary }
+        let binary = binary
+            .map(|found| BinaryInfo { version: found.binary_version, supported_versions: found.supported_versions });
+        MemberBinary { peer: member.peer, is_voter: member.is_voter, binary }
     });
     let members = join_all(examined).await;
     Ok(UpgradeState { cluster_version: consensus.cluster_version()?, members })
@@ -87,15 +88,15 @@ pub async fn upgrade_state(consensus: &Consensus) -> Result<UpgradeState, StateE
 
 /// Raises the cluster version to the newest one, if every member supports it. Returns the old and the new version.
 pub async fn finalize_upgrade(consensus: &Consensus) -> Result<(u32, u32), UpgradeError> {
-    let state = upgrade_state(consensus).await.map_err(|source| UpgradeError::State { source })?;
-    let (from, to, blocked) = (state.cluster_version, state.newest(), state.blockers());
-    if !blocked.is_empty() {
-        return Err(UpgradeError::Blocked { version: from, blocked });
+    let state = upgrade_state(consensus).await.map_err(|source| UpgradeError::StateUnreadable { source })?;
+    let (from, to, reasons) = (state.cluster_version, state.newest_supported_version(), state.blockers());
+    if !reasons.is_empty() {
+        return Err(UpgradeError::Blocked { version: from, reasons });
     }
     if from == to {
         return Ok((from, to));
     }
-    consensus.propose(&UpgradeCluster { to }).await.map_err(UpgradeError::Propose)?;
+    consensus.propose(&UpgradeCluster { target_version: to }).await.map_err(UpgradeError::Propose)?;
     tracing::info!(from, to, "the cluster version was raised");
     Ok((from, to))
 }
@@ -108,9 +109,9 @@ mod tests {
     fn state(cluster_version: u32, binaries: &[Result<(&str, u32), &str>]) -> UpgradeState {
         let member = |(id, binary): (u64, &Result<(&str, u32), &str>)| MemberBinary {
             peer: Peer { id, info: NodeInfo { name: format!("n{id}"), ..NodeInfo::default() } },
-            voter: true,
+            is_voter: true,
             binary: binary
-                .map(|(version, newest)| BinaryInfo { version: version.to_owned(), supported: (1, newest) })
+                .map(|(version, newest)| BinaryInfo { version: version.to_owned(), supported_versions: (1, newest) })
                 .map_err(str::to_owned),
         };
         UpgradeState { cluster_version, members: (1..).zip(binaries).map(member).collect() }
@@ -120,9 +121,9 @@ mod tests {
     fn finalizing_waits_for_every_member_that_is_too_old_or_silent() {
         let new = || Ok(("0.2.0", 2));
         let all_new = state(1, &[new(), new(), new()]);
-        assert_eq!((all_new.newest(), all_new.blockers().len()), (2, 0));
+        assert_eq!((all_new.newest_supported_version(), all_new.blockers().len()), (2, 0));
         let old = state(1, &[new(), Ok(("0.1.0", 1)), new()]);
-        assert_eq!(old.newest(), 2);
+        assert_eq!(old.newest_supported_version(), 2);
         assert!(
             old.blockers()[0].starts_with("n2 runs 0.1.0, which supports cluster versions up to 1"),
             "{:?}",
@@ -135,7 +136,7 @@ mod tests {
     #[test]
     fn no_member_blocks_an_upgrade_if_there_is_none_to_finalize() {
         let away = state(2, &[Ok(("0.2.0", 2)), Err("it is down")]);
-        assert_eq!((away.newest(), away.blockers().len()), (2, 0));
-        assert_eq!(state(3, &[Ok(("0.2.0", 2))]).newest(), 3, "it never goes down");
+        assert_eq!((away.newest_supported_version(), away.blockers().len()), (2, 0));
+        assert_eq!(state(3, &[Ok(("0.2.0", 2))]).newest_supported_version(), 3, "it never goes down");
     }
 }

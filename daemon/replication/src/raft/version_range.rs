@@ -12,9 +12,9 @@ pub struct SupportedVersions {
 
 impl SupportedVersions {
     /// The range that this binary supports.
-    pub const OWN: SupportedVersions = SupportedVersions { oldest: VERSION_MIN, newest: VERSION_MAX };
+    pub const THIS_BINARY: SupportedVersions = SupportedVersions { oldest: VERSION_MIN, newest: VERSION_MAX };
     /// The range of a program that does not send one: the first release, which had no cluster versions.
-    pub const LEGACY: SupportedVersions = SupportedVersions { oldest: 1, newest: 1 };
+    pub const FIRST_RELEASE: SupportedVersions = SupportedVersions { oldest: 1, newest: 1 };
 
     /// Returns the reason why a node with this binary cannot be a member of a cluster of this version, or `None` if it can.
     pub fn incompatibility(self, version: u32) -> Option<String> {
@@ -39,18 +39,22 @@ impl SupportedVersions {
 
 /// The cluster version at the end of the response to a new member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReportedVersion(pub u32);
+pub struct ReportedClusterVersion(pub u32);
 
-impl Encode for ReportedVersion {
+impl Encode for ReportedClusterVersion {
     fn put(&self, to: &mut Writer) {
         self.0.put(to);
     }
 }
 
-impl Decode<'_> for ReportedVersion {
+impl Decode<'_> for ReportedClusterVersion {
     /// Programs that know only version 2 do not send it.
-    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ReportedVersion, DecodeError> {
-        if from.rest().is_empty() { Ok(ReportedVersion(VERSION_MIN)) } else { from.u32(name).map(ReportedVersion) }
+    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ReportedClusterVersion, DecodeError> {
+        if from.rest().is_empty() {
+            Ok(ReportedClusterVersion(VERSION_MIN))
+        } else {
+            from.u32(name).map(ReportedClusterVersion)
+        }
     }
 }
 
@@ -64,7 +68,7 @@ impl Encode for SupportedVersions {
 impl Decode<'_> for SupportedVersions {
     fn get(from: &mut Reader<'_>, name: &'static str) -> Result<SupportedVersions, DecodeError> {
         if from.rest().is_empty() {
-            return Ok(SupportedVersions::LEGACY);
+            return Ok(SupportedVersions::FIRST_RELEASE);
         }
         let (oldest, newest) = Decode::get(from, name)?;
         Ok(SupportedVersions { oldest, newest })
@@ -89,7 +93,7 @@ mod tests {
     #[test]
     fn a_node_without_a_version_range_is_from_before_versions_existed() {
         let decoded = |bytes: &[u8]| SupportedVersions::get(&mut Reader::new(bytes), "versions");
-        assert_eq!(decoded(&encoded(&SupportedVersions::OWN)), Ok(SupportedVersions::OWN));
+        assert_eq!(decoded(&encoded(&SupportedVersions::THIS_BINARY)), Ok(SupportedVersions::THIS_BINARY));
         assert_eq!(decoded(&[]), Ok(SupportedVersions { oldest: 1, newest: 1 }));
     }
 }

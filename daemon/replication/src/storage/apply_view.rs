@@ -1,6 +1,6 @@
 //! Views for the apply thread. It must not fail for want of a slot for a reader, because its entries are committed already.
 
-use crate::systemd::Pulse;
+use crate::systemd::ProgressCounters;
 use konsul_state::{StateError, Store, View};
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Returns a view of the current state, and waits while clients use all slots. `pulse` belongs to the calling thread.
-pub(super) fn open(store: &Store, pulse: &Pulse) -> Result<View, StateError> {
+pub(super) fn open(store: &Store, pulse: &ProgressCounters) -> Result<View, StateError> {
     loop {
         match store.view() {
             Err(error) if error.is_readers_full() => {

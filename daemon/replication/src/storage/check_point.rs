@@ -19,15 +19,15 @@ pub struct IndexedDigest {
 
 /// Computes digests and keeps the newest one.
 #[derive(Debug)]
-pub(super) struct CheckPoints {
-    views: SyncSender<(Index, View)>,
+pub(super) struct CheckPointDigester {
+    view_queue: SyncSender<(Index, View)>,
     newest: watch::Receiver<Option<IndexedDigest>>,
 }
 
-impl CheckPoints {
+impl CheckPointDigester {
     /// Starts the thread, which ends when this value is dropped.
-    pub(super) fn start() -> io::Result<CheckPoints> {
-        let (views, queue) = mpsc::sync_channel::<(Index, View)>(1);
+    pub(super) fn start() -> io::Result<CheckPointDigester> {
+        let (view_queue, queue) = mpsc::sync_channel::<(Index, View)>(1);
         let (tell, newest) = watch::channel(None);
         std::thread::Builder::new().name("digest".to_owned()).spawn(move || {
             while let Ok((index, view)) = queue.recv() {
@@ -43,12 +43,12 @@ impl CheckPoints {
                 }
             }
         })?;
-        Ok(CheckPoints { views, newest })
+        Ok(CheckPointDigester { view_queue, newest })
     }
 
     /// Passes on the view of the state at the check point `index`.
     pub(super) fn submit(&self, index: Index, view: View) {
-        match self.views.try_send((index, view)) {
+        match self.view_queue.try_send((index, view)) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
                 tracing::debug!(index = index.get(), "check point skipped, because newer ones are waiting");

@@ -5,7 +5,7 @@
 
 use crate::clock::{Clock, Timestamp};
 use konsul_api::sync::lock;
-use konsul_state::{StateError, Times, VERSION_OF_SESSIONS, View, stamp};
+use konsul_state::{CommandTimes, StateError, VERSION_OF_SESSIONS, View, prepend_times};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct ClusterClock {
     clock: Clock,
-    last: Mutex<LastApplied>,
+    lock_last_applied: Mutex<LastApplied>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -28,72 +28,72 @@ struct LastApplied {
 /// Continues the cluster clock from the newest entry by the time that has passed on this host.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ClusterTime {
-    /// The cluster clock at `at`.
+    /// The cluster clock at `cluster_ms_at`.
     cluster_ms: u64,
-    at: Timestamp,
+    cluster_ms_at: Timestamp,
 }
 
 impl ClusterClock {
-    /// Starts the clock at zero. [`ClusterClock::read`] then sets it from the state.
+    /// Starts the clock at zero. [`ClusterClock::load_from_view`] then sets it from the state.
     pub(super) fn start() -> ClusterClock {
-        ClusterClock { clock: Clock::start(), last: Mutex::default() }
+        ClusterClock { clock: Clock::start(), lock_last_applied: Mutex::default() }
     }
 
     /// Takes the times and the cluster version from a view of the state.
-    pub(super) fn read(&self, view: &View) -> Result<(), StateError> {
-        let (version, times) = (view.cluster_version()?, view.times()?);
-        self.last().cluster_version = version;
-        self.applied(times);
+    pub(super) fn load_from_view(&self, view: &View) -> Result<(), StateError> {
+        let (version, times) = (view.cluster_version()?, view.last_command_times()?);
+        self.lock_last_applied().cluster_version = version;
+        self.advance_to(times);
         Ok(())
     }
 
     /// Returns the cluster version as of the last applied entry. Reads only a cached value.
     pub fn cluster_version(&self) -> u32 {
-        self.last().cluster_version
+        self.lock_last_applied().cluster_version
     }
 
     /// Advances the clock to the times of an applied entry.
-    pub(super) fn applied(&self, times: Times) {
+    pub(super) fn advance_to(&self, times: CommandTimes) {
         let now = self.clock.now();
-        let mut last = self.last();
-        last.time.applied(times.cluster_ms, now);
+        let mut last = self.lock_last_applied();
+        last.time.advance_to(times.cluster_ms, now);
         last.wall_ms = times.wall_ms;
     }
 
     /// Returns the age of the newest applied entry by the date of this host; `None`: the entry has no date.
     pub fn newest_entry_age(&self) -> Option<Duration> {
-        let wall_ms = self.last().wall_ms;
+        let wall_ms = self.lock_last_applied().wall_ms;
         (wall_ms > 0).then(|| Duration::from_millis(self.clock.wall().as_millis().saturating_sub(wall_ms)))
     }
 
     /// Returns the current times.
-    pub fn now(&self) -> Times {
-        let cluster_ms = self.last().time.at(self.clock.now());
-        Times { wall_ms: self.clock.wall().as_millis(), cluster_ms }
+    pub fn now(&self) -> CommandTimes {
+        let cluster_ms = self.lock_last_applied().time.cluster_ms_at(self.clock.now());
+        CommandTimes { wall_ms: self.clock.wall().as_millis(), cluster_ms }
     }
 
     /// Returns the log entry for a command that is accepted now, or `None` if not all members support times. Then the command itself is the
     /// log entry.
     pub fn stamped_entry(&self, command: &[u8]) -> Option<Vec<u8>> {
-        (self.cluster_version() >= VERSION_OF_SESSIONS).then(|| stamp(self.now(), command))
+        (self.cluster_version() >= VERSION_OF_SESSIONS).then(|| prepend_times(self.now(), command))
     }
 
-    fn last(&self) -> std::sync::MutexGuard<'_, LastApplied> {
-        lock(&self.last)
+    fn lock_last_applied(&self) -> std::sync::MutexGuard<'_, LastApplied> {
+        lock(&self.lock_last_applied)
     }
 }
 
 impl ClusterTime {
     /// Returns the cluster clock at `now`.
-    pub fn at(self, now: Timestamp) -> u64 {
-        self.cluster_ms.saturating_add(now.as_millis().saturating_sub(self.at.as_millis()))
+    pub fn cluster_ms_at(self, now: Timestamp) -> u64 {
+        self.cluster_ms.saturating_add(now.as_millis().saturating_sub(self.cluster_ms_at.as_millis()))
     }
 
     /// Advances the clock to that of an applied entry.
-    pub fn applied(&mut self, cluster_ms: u64, now: Timestamp) {
+    pub fn advance_to(&mut self, cluster_ms: u64, now: Timestamp) {
         // This node may have been ahead: the clock never goes back.
-        if cluster_ms > self.at(now) {
-            *self = ClusterTime { cluster_ms, at: now };
+        if cluster_ms > self.cluster_ms_at(now) {
+            *self = ClusterTime { cluster_ms, cluster_ms_at: now };
         }
     }
 }
@@ -105,9 +105,9 @@ mod tests {
     #[test]
     fn the_clock_continues_from_the_newest_entry_and_never_goes_back() {
         let clock = ClusterClock::start();
-        clock.applied(Times { wall_ms: 1, cluster_ms: 50_000 });
+        clock.advance_to(CommandTimes { wall_ms: 1, cluster_ms: 50_000 });
         assert!((50_000..60_000).contains(&clock.now().cluster_ms));
-        clock.applied(Times { wall_ms: 2, cluster_ms: 7 });
+        clock.advance_to(CommandTimes { wall_ms: 2, cluster_ms: 7 });
         assert!(clock.now().cluster_ms >= 50_000);
     }
 
@@ -115,7 +115,7 @@ mod tests {
     fn entries_have_times_only_if_every_member_understands_them() {
         let clock = ClusterClock::start();
         assert_eq!(clock.stamped_entry(b"command"), None);
-        clock.last().cluster_version = VERSION_OF_SESSIONS;
+        clock.lock_last_applied().cluster_version = VERSION_OF_SESSIONS;
         assert!(clock.stamped_entry(b"command").is_some_and(|entry| entry.ends_with(b"command")));
     }
 }

@@ -9,37 +9,37 @@ use std::sync::Mutex;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AclEnforcement {
     /// The cluster version has no access control.
-    Impossible,
-    /// Access control is off. `known` is the index of the newest change that revoked permissions. If access control was enabled since, the
+    Unsupported,
+    /// Access control is off. `revocation_index` is the index of the newest change that revoked permissions. If access control was enabled since, the
     /// state machine refuses a change that carries this index.
-    Off { known: Index },
+    Off { revocation_index: Index },
     /// Access control is on or in watch mode, or this node has no state yet.
     On,
 }
 
 /// The facts as of the last applied entry.
-pub(super) struct ClusterFacts {
+pub(super) struct ClusterFactsCache {
     pub(super) clock: ClusterClock,
     acl_enforcement: Mutex<AclEnforcement>,
 }
 
-impl ClusterFacts {
+impl ClusterFactsCache {
     /// Returns the facts before the state was read for the first time.
-    pub(super) fn start() -> ClusterFacts {
+    pub(super) fn unloaded() -> ClusterFactsCache {
         // Until the first read, each request examines the state itself.
-        ClusterFacts { clock: ClusterClock::start(), acl_enforcement: Mutex::new(AclEnforcement::On) }
+        ClusterFactsCache { clock: ClusterClock::start(), acl_enforcement: Mutex::new(AclEnforcement::On) }
     }
 
-    pub(super) fn read(&self, view: &View) -> Result<(), StateError> {
-        let guarding = if view.applied()? == Index::ZERO || view.acl_mode()? != AclMode::Off {
+    pub(super) fn load_from_view(&self, view: &View) -> Result<(), StateError> {
+        let guarding = if view.applied_index()? == Index::ZERO || view.acl_mode()? != AclMode::Off {
             AclEnforcement::On
         } else if view.cluster_version()? < VERSION_OF_SESSIONS {
-            AclEnforcement::Impossible
+            AclEnforcement::Unsupported
         } else {
-            AclEnforcement::Off { known: view.revocation_index()? }
+            AclEnforcement::Off { revocation_index: view.revocation_index()? }
         };
         *lock(&self.acl_enforcement) = guarding;
-        self.clock.read(view)
+        self.clock.load_from_view(view)
     }
 
     pub(super) fn acl_enforcement(&self) -> AclEnforcement {

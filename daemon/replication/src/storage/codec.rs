@@ -4,7 +4,7 @@
 //! forms are not used anywhere, so its upgrades never change what is on disk or on the wire.
 
 use crate::raft_types::{
-    CommittedLeaderId, Entry, EntryPayload, LeaderId, LogId, Membership, NodeInfo, Proposal, SnapshotMeta,
+    CommittedLeaderId, EncodedCommand, Entry, EntryPayload, LeaderId, LogId, Membership, NodeInfo, SnapshotMeta,
     StoredMembership, Vote,
 };
 use bytes::Bytes;
@@ -12,34 +12,34 @@ use konsul_state::{DecodeError, Reader, Writer};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Version of every value written here.
-pub const FORMAT: u8 = 1;
+pub const FORMAT_VERSION: u8 = 1;
 
-const BLANK: u8 = 0;
-const NORMAL: u8 = 1;
-const MEMBERSHIP: u8 = 2;
+const TAG_BLANK_ENTRY: u8 = 0;
+const TAG_NORMAL_ENTRY: u8 = 1;
+const TAG_MEMBERSHIP_ENTRY: u8 = 2;
 
-fn version(from: &mut Reader<'_>, what: &'static str) -> Result<(), DecodeError> {
+fn check_format_version(from: &mut Reader<'_>, what: &'static str) -> Result<(), DecodeError> {
     match from.u8(what)? {
-        FORMAT => Ok(()),
-        found => Err(DecodeError::Unknown { what, found: u64::from(found), known: u64::from(FORMAT) }),
+        FORMAT_VERSION => Ok(()),
+        found => Err(DecodeError::Unknown { what, found: u64::from(found), known_max: u64::from(FORMAT_VERSION) }),
     }
 }
 
 /// Encodes a value with its format version in front.
 pub fn put_versioned(write: impl FnOnce(&mut Writer)) -> Vec<u8> {
     let mut out = Writer::new();
-    out.u8(FORMAT);
+    out.u8(FORMAT_VERSION);
     write(&mut out);
     out.into_vec()
 }
 
 /// Decodes a value that [`put_versioned`] encoded.
-pub fn versioned<T>(
+pub fn decode_versioned<T>(
     bytes: &[u8],
     decode: impl FnOnce(&mut Reader<'_>) -> Result<T, DecodeError>,
 ) -> Result<T, DecodeError> {
     let mut from = Reader::new(bytes);
-    version(&mut from, "format")?;
+    check_format_version(&mut from, "format")?;
     decode(&mut from)
 }
 
@@ -51,7 +51,7 @@ pub fn put_log_id(out: &mut Writer, id: &LogId) {
 }
 
 /// Decodes the log id at the reader's position.
-pub fn log_id(from: &mut Reader<'_>) -> Result<LogId, DecodeError> {
+pub fn read_log_id(from: &mut Reader<'_>) -> Result<LogId, DecodeError> {
     let leader = CommittedLeaderId { term: from.u64("term")?, node_id: from.u64("node id")? };
     Ok(LogId::new(leader, from.u64("log index")?))
 }
@@ -65,8 +65,8 @@ pub fn put_log_id_opt(out: &mut Writer, id: Option<&LogId>) {
 }
 
 /// Decodes the optional log id at the reader's position.
-pub fn log_id_opt(from: &mut Reader<'_>) -> Result<Option<LogId>, DecodeError> {
-    if from.bool("log id present")? { Ok(Some(log_id(from)?)) } else { Ok(None) }
+pub fn read_log_id_opt(from: &mut Reader<'_>) -> Result<Option<LogId>, DecodeError> {
+    if from.bool("log id present")? { Ok(Some(read_log_id(from)?)) } else { Ok(None) }
 }
 
 /// Encodes a vote.
@@ -77,7 +77,7 @@ pub fn put_vote(out: &mut Writer, vote: &Vote) {
 }
 
 /// Decodes the vote at the reader's position.
-pub fn vote(from: &mut Reader<'_>) -> Result<Vote, DecodeError> {
+pub fn read_vote(from: &mut Reader<'_>) -> Result<Vote, DecodeError> {
     let leader_id = LeaderId { term: from.u64("term")?, node_id: from.u64("node id")? };
     Ok(Vote { leader_id, committed: from.bool("vote committed")? })
 }
@@ -96,7 +96,7 @@ fn put_membership(out: &mut Writer, membership: &Membership) {
     }
 }
 
-fn membership(from: &mut Reader<'_>) -> Result<Membership, DecodeError> {
+fn read_membership(from: &mut Reader<'_>) -> Result<Membership, DecodeError> {
     let mut configs = Vec::new();
     for _ in 0..from.usize("configs")? {
         let mut config = BTreeSet::new();
@@ -108,7 +108,7 @@ fn membership(from: &mut Reader<'_>) -> Result<Membership, DecodeError> {
     let mut nodes = BTreeMap::new();
     for _ in 0..from.usize("nodes")? {
         let id = from.u64("node id")?;
-        nodes.insert(id, node(from)?);
+        nodes.insert(id, read_node(from)?);
     }
     Membership::new(configs, nodes).map_err(|_| DecodeError::Invalid { what: "membership" })
 }
@@ -116,16 +116,16 @@ fn membership(from: &mut Reader<'_>) -> Result<Membership, DecodeError> {
 /// Encodes the name and the addresses of a member.
 pub fn put_node(out: &mut Writer, node: &NodeInfo) {
     out.str(&node.name);
-    out.str(&node.rpc);
-    out.str(&node.http);
+    out.str(&node.peer_address);
+    out.str(&node.http_url);
 }
 
 /// Decodes the name and the addresses of a member at the reader's position.
-pub fn node(from: &mut Reader<'_>) -> Result<NodeInfo, DecodeError> {
+pub fn read_node(from: &mut Reader<'_>) -> Result<NodeInfo, DecodeError> {
     Ok(NodeInfo {
         name: from.str("node name")?.to_owned(),
-        rpc: from.str("rpc address")?.to_owned(),
-        http: from.str("http address")?.to_owned(),
+        peer_address: from.str("rpc address")?.to_owned(),
+        http_url: from.str("http address")?.to_owned(),
     })
 }
 
@@ -136,9 +136,9 @@ pub fn put_stored_membership(out: &mut Writer, stored: &StoredMembership) {
 }
 
 /// Decodes the membership at the reader's position.
-pub fn stored_membership(from: &mut Reader<'_>) -> Result<StoredMembership, DecodeError> {
-    let id = log_id_opt(from)?;
-    Ok(StoredMembership::new(id, membership(from)?))
+pub fn read_stored_membership(from: &mut Reader<'_>) -> Result<StoredMembership, DecodeError> {
+    let id = read_log_id_opt(from)?;
+    Ok(StoredMembership::new(id, read_membership(from)?))
 }
 
 /// Encodes the metadata of a snapshot.
@@ -148,23 +148,23 @@ pub fn put_snapshot_meta(out: &mut Writer, meta: &SnapshotMeta) {
 }
 
 /// Decodes the metadata of a snapshot at the reader's position.
-pub fn snapshot_meta(from: &mut Reader<'_>) -> Result<SnapshotMeta, DecodeError> {
-    Ok(SnapshotMeta { last_log_id: log_id_opt(from)?, last_membership: stored_membership(from)? })
+pub fn read_snapshot_meta(from: &mut Reader<'_>) -> Result<SnapshotMeta, DecodeError> {
+    Ok(SnapshotMeta { last_log_id: read_log_id_opt(from)?, last_membership: read_stored_membership(from)? })
 }
 
 /// Encodes a log entry without its index: version, leader id, kind, payload. Log records and peer messages use this form.
 pub fn put_entry(out: &mut Writer, entry: &Entry) {
-    out.u8(FORMAT);
+    out.u8(FORMAT_VERSION);
     out.u64(entry.log_id.committed_leader_id().term);
     out.u64(entry.log_id.committed_leader_id().node_id);
     match &entry.payload {
-        EntryPayload::Blank => out.u8(BLANK),
+        EntryPayload::Blank => out.u8(TAG_BLANK_ENTRY),
         EntryPayload::Normal(proposal) => {
-            out.u8(NORMAL);
+            out.u8(TAG_NORMAL_ENTRY);
             out.raw(&proposal.0);
         }
         EntryPayload::Membership(m) => {
-            out.u8(MEMBERSHIP);
+            out.u8(TAG_MEMBERSHIP_ENTRY);
             put_membership(out, m);
         }
     }
@@ -172,26 +172,30 @@ pub fn put_entry(out: &mut Writer, entry: &Entry) {
 
 /// Whether this encoded entry has a membership. Does not decode the payload.
 pub fn has_membership(entry: &[u8]) -> bool {
-    entry_head(&mut Reader::new(entry)).is_ok_and(|(_, kind)| kind == MEMBERSHIP)
+    read_entry_header(&mut Reader::new(entry)).is_ok_and(|(_, kind)| kind == TAG_MEMBERSHIP_ENTRY)
 }
 
 /// Returns the leader and the kind of an entry.
-fn entry_head(from: &mut Reader<'_>) -> Result<(CommittedLeaderId, u8), DecodeError> {
-    version(from, "log record version")?;
+fn read_entry_header(from: &mut Reader<'_>) -> Result<(CommittedLeaderId, u8), DecodeError> {
+    check_format_version(from, "log record version")?;
     let leader = CommittedLeaderId { term: from.u64("term")?, node_id: from.u64("node id")? };
     Ok((leader, from.u8("entry kind")?))
 }
 
 /// Decodes the entry in `bytes`, which has this index. The payload shares the buffer.
-pub fn entry(index: u64, bytes: &Bytes) -> Result<Entry, DecodeError> {
+pub fn decode_entry(index: u64, bytes: &Bytes) -> Result<Entry, DecodeError> {
     let mut from = Reader::new(bytes);
-    let (leader, kind) = entry_head(&mut from)?;
+    let (leader, kind) = read_entry_header(&mut from)?;
     let payload = match kind {
-        BLANK => EntryPayload::Blank,
-        NORMAL => EntryPayload::Normal(Proposal(bytes.slice_ref(from.rest()))),
-        MEMBERSHIP => EntryPayload::Membership(membership(&mut from)?),
+        TAG_BLANK_ENTRY => EntryPayload::Blank,
+        TAG_NORMAL_ENTRY => EntryPayload::Normal(EncodedCommand(bytes.slice_ref(from.rest()))),
+        TAG_MEMBERSHIP_ENTRY => EntryPayload::Membership(read_membership(&mut from)?),
         found => {
-            return Err(DecodeError::Unknown { what: "entry kind", found: u64::from(found), known: MEMBERSHIP.into() });
+            return Err(DecodeError::Unknown {
+                what: "entry kind",
+                found: u64::from(found),
+                known_max: TAG_MEMBERSHIP_ENTRY.into(),
+            });
         }
     };
     Ok(Entry { log_id: LogId::new(leader, index), payload })
@@ -205,7 +209,7 @@ mod tests {
 
     #[test]
     fn mangled_records_of_the_log_and_of_snapshots_are_refused_without_a_panic() {
-        let info = NodeInfo { name: "n1".into(), rpc: "h:8300".into(), http: "http://h:8500".into() };
+        let info = NodeInfo { name: "n1".into(), peer_address: "h:8300".into(), http_url: "http://h:8500".into() };
         let nodes = BTreeMap::from([(1, info.clone()), (2, info)]);
         let membership = Membership::new(vec![BTreeSet::from([1, 2]), BTreeSet::from([1])], nodes).unwrap();
         let id = LogId::new(CommittedLeaderId { term: 3, node_id: 1 }, 300);
@@ -217,21 +221,23 @@ mod tests {
         };
         let payloads = [
             EntryPayload::Blank,
-            EntryPayload::Normal(Proposal(Bytes::from_static(b"command"))),
+            EntryPayload::Normal(EncodedCommand(Bytes::from_static(b"command"))),
             EntryPayload::Membership(membership),
         ];
         let entries =
             payloads.map(|payload| written(&|out| put_entry(out, &Entry { log_id: id, payload: payload.clone() })));
-        fuzz(&entries, |bytes| drop(entry(300, &Bytes::copy_from_slice(bytes))));
+        fuzz(&entries, |bytes| drop(decode_entry(300, &Bytes::copy_from_slice(bytes))));
         let meta = SnapshotMeta { last_log_id: Some(id), last_membership: stored.clone() };
-        fuzz(&[written(&|out| put_snapshot_meta(out, &meta))], |bytes| drop(snapshot_meta(&mut Reader::new(bytes))));
+        fuzz(&[written(&|out| put_snapshot_meta(out, &meta))], |bytes| {
+            drop(read_snapshot_meta(&mut Reader::new(bytes)))
+        });
         fuzz(&[written(&|out| put_stored_membership(out, &stored))], |bytes| {
-            drop(stored_membership(&mut Reader::new(bytes)));
+            drop(read_stored_membership(&mut Reader::new(bytes)));
         });
         let vote = Vote { leader_id: LeaderId { term: 3, node_id: 1 }, committed: true };
         let small = [written(&|out| put_vote(out, &vote)), written(&|out| put_log_id_opt(out, Some(&id)))];
         fuzz(&small, |bytes| {
-            let _ = (super::vote(&mut Reader::new(bytes)), log_id_opt(&mut Reader::new(bytes)));
+            let _ = (read_vote(&mut Reader::new(bytes)), read_log_id_opt(&mut Reader::new(bytes)));
         });
     }
 }

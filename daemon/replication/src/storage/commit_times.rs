@@ -22,12 +22,12 @@ struct CommitTimes {
 
 impl EntryTimes {
     /// Returns the current time if tracing is on.
-    pub(super) fn begin() -> Option<SystemTime> {
+    pub(super) fn now_if_tracing() -> Option<SystemTime> {
         trace::is_on().then(SystemTime::now)
     }
 
     /// Records that all entries up to `upto` were processed since `began`. `None` means that tracing is off.
-    pub(super) fn end(&self, upto: u64, began: Option<SystemTime>) {
+    pub(super) fn record_period(&self, upto: u64, began: Option<SystemTime>) {
         let Some(began) = began else { return };
         let mut kept = lock(&self.0);
         // Entries are applied again if they did not fit the disk. Their callers were answered the first time.
@@ -62,15 +62,15 @@ mod tests {
         let times = EntryTimes::default();
         let at = |n| SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(n);
         let last = u64::try_from(PERIODS_MAX).unwrap() + 1;
-        (1..=last).for_each(|n| times.end(n * 10, Some(at(n))));
+        (1..=last).for_each(|n| times.record_period(n * 10, Some(at(n))));
         for (index, began) in
             [(10, None), (11, Some(at(2))), (20, Some(at(2))), (21, Some(at(3))), (last * 10 + 1, None)]
         {
             assert_eq!(times.period_of(index).map(|(began, _)| began), began, "{index}");
         }
-        times.end(last * 10 - 5, Some(at(1)));
+        times.record_period(last * 10 - 5, Some(at(1)));
         assert_eq!(times.period_of(last * 10 - 5).map(|(began, _)| began), Some(at(last)), "it is applied again");
-        times.end(99_999_999, None);
+        times.record_period(99_999_999, None);
         assert_eq!(times.period_of(99_999_999), None, "nobody asks");
     }
 }

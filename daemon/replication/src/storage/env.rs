@@ -26,7 +26,7 @@ pub struct EnvOptions {
     pub readers_max: u32,
     /// Whether each commit is synced to disk. Without it, a power loss or crash of the machine leaves the environment silently wrong: see
     /// `generation`. An environment that is not durable belongs to one process, and its locks are in memory.
-    pub durable: bool,
+    pub syncs_each_commit: bool,
 }
 
 /// The used and free space in an environment's file. Neither number counts the space after the last page.
@@ -54,7 +54,7 @@ pub enum EnvError {
         source: heed::Error,
     },
     #[error("{op} the lock file in {path}")]
-    Lock {
+    LockFile {
         op: &'static str,
         path: PathBuf,
         #[source]
@@ -66,23 +66,23 @@ const TABLES_MAX: u32 = 64;
 /// How long an environment may take to close before it is opened again.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// LMDB's file for locks and readers.
-const LOCK: &str = "lock.mdb";
+const LOCK_FILE: &str = "lock.mdb";
 
 /// Opens the environment in `path`, or creates it.
 #[expect(unsafe_code, reason = "LMDB maps files and trusts the process with them")]
 pub(super) fn open(path: &Path, options: &EnvOptions) -> Result<Env<WithoutTls>, EnvError> {
-    durable::private_dir(path).map_err(|source| EnvError::MakeDir { path: path.into(), source })?;
+    durable::ensure_private_dir(path).map_err(|source| EnvError::MakeDir { path: path.into(), source })?;
     // The threads of a state that was dropped may still be about to close it.
     if let Some(closing) = path.canonicalize().ok().and_then(heed::env_closing_event) {
         closing.wait_timeout(CLOSE_TIMEOUT);
     }
-    let memory = if options.durable { None } else { Some(link_lock_to_memory(path)?) };
+    let memory = if options.syncs_each_commit { None } else { Some(link_lock_to_memory(path)?) };
     let mut how = EnvOpenOptions::new().read_txn_without_tls();
     // LMDB maps whole pages of the machine, which are up to 64 KiB long.
     let map_bytes = options.map_bytes_max.next_multiple_of(rustix::param::page_size());
     how.map_size(map_bytes).max_dbs(TABLES_MAX).max_readers(options.readers_max);
     let mut flags = EnvFlags::empty();
-    flags.set(EnvFlags::NO_SYNC, !options.durable);
+    flags.set(EnvFlags::NO_SYNC, !options.syncs_each_commit);
     // WRITE_MAP is not used, although it saves a system call for each changed page: on a full disk the kernel would end the process, and on
     // file systems with large folios each changed page would write up to 2 MiB.
     // SAFETY: NO_SYNC cannot corrupt what is read during this boot; `generation` discards the environment after any other boot.
@@ -101,20 +101,20 @@ pub(super) fn open(path: &Path, options: &EnvOptions) -> Result<Env<WithoutTls>,
 /// LMDB changes that file for each read, through a memory map. On the disk, each read would wait while the file system is frozen. The link
 /// must be removed when the environment is open, because it has no meaning for other processes.
 fn link_lock_to_memory(path: &Path) -> Result<OwnedFd, EnvError> {
-    let create = |flags| rustix::fs::memfd_create(LOCK, MemfdFlags::CLOEXEC | flags);
+    let create = |flags| rustix::fs::memfd_create(LOCK_FILE, MemfdFlags::CLOEXEC | flags);
     // Some hosts demand the flag, and kernels before 6.3 do not know it.
     let memory = create(MemfdFlags::NOEXEC_SEAL).or_else(|_| create(MemfdFlags::empty()));
-    let failed = |source| EnvError::Lock { op: "create", path: path.into(), source };
+    let failed = |source| EnvError::LockFile { op: "create", path: path.into(), source };
     let memory = memory.map_err(|error| failed(error.into()))?;
     remove_lock(path)?;
-    symlink(format!("/proc/self/fd/{}", memory.as_raw_fd()), path.join(LOCK)).map_err(failed)?;
+    symlink(format!("/proc/self/fd/{}", memory.as_raw_fd()), path.join(LOCK_FILE)).map_err(failed)?;
     Ok(memory)
 }
 
 fn remove_lock(path: &Path) -> Result<(), EnvError> {
-    match fs::remove_file(path.join(LOCK)) {
+    match fs::remove_file(path.join(LOCK_FILE)) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(EnvError::Lock { op: "remove", path: path.into(), source })
+            Err(EnvError::LockFile { op: "remove", path: path.into(), source })
         }
         Ok(()) | Err(_) => Ok(()),
     }
@@ -122,7 +122,7 @@ fn remove_lock(path: &Path) -> Result<(), EnvError> {
 
 /// Cuts the file of the environment in `path` behind its last page. It is longer after a transaction that did not fit the disk, and after
 /// a crash of a version that mapped it for writing. No transaction may be writing.
-pub(super) fn trim(path: &Path, env: &Env<WithoutTls>) -> io::Result<()> {
+pub(super) fn trim_data_file(path: &Path, env: &Env<WithoutTls>) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(path.join("data.mdb"))?;
     if file.metadata()?.len() > file_bytes(env) { file.set_len(file_bytes(env)) } else { Ok(()) }
 }
@@ -136,30 +136,33 @@ pub(super) fn set_read_ahead(map: Range<usize>, is_on: bool) -> io::Result<()> {
 }
 
 /// The signals with which the kernel ends a process that follows a damaged page out of the map or the file.
-const FAULTS: [Signal; 2] = [Signal::SIGBUS, Signal::SIGSEGV];
+const MEMORY_FAULT_SIGNALS: [Signal; 2] = [Signal::SIGBUS, Signal::SIGSEGV];
 /// The file that is removed after such a fault.
-static REMOVED_AT_FAULT: OnceLock<CString> = OnceLock::new();
-/// The earlier actions for [`FAULTS`]: those of the standard library, which report an overflow of the stack.
-static EARLIER_ACTIONS: OnceLock<[Option<SigAction>; 2]> = OnceLock::new();
+static PATH_TO_REMOVE_AT_FAULT: OnceLock<CString> = OnceLock::new();
+/// The earlier actions for [`MEMORY_FAULT_SIGNALS`]: those of the standard library, which report an overflow of the stack.
+static PREVIOUS_SIGNAL_ACTIONS: OnceLock<[Option<SigAction>; 2]> = OnceLock::new();
 
 /// Removes this file when the process gets SIGBUS or SIGSEGV. Only the first call has an effect.
 #[expect(unsafe_code, reason = "LMDB does not check the pages that it reads")]
 pub(super) fn remove_at_memory_fault(path: CString) {
-    REMOVED_AT_FAULT.get_or_init(|| path);
+    PATH_TO_REMOVE_AT_FAULT.get_or_init(|| path);
     let action = SigAction::new(SigHandler::Handler(on_memory_fault), SaFlags::SA_ONSTACK, SigSet::empty());
     // SAFETY: the handler neither allocates nor locks, and makes only system calls that are async-signal-safe.
-    EARLIER_ACTIONS.get_or_init(|| FAULTS.map(|signal| unsafe { sigaction(signal, &action) }.ok()));
+    PREVIOUS_SIGNAL_ACTIONS
+        .get_or_init(|| MEMORY_FAULT_SIGNALS.map(|signal| unsafe { sigaction(signal, &action) }.ok()));
 }
 
 /// After the return, the instruction fails again, and the earlier action ends the process.
 #[expect(unsafe_code, reason = "restores the earlier handlers")]
 extern "C" fn on_memory_fault(_signal: c_int) {
-    if REMOVED_AT_FAULT.get().is_some_and(|path| rustix::fs::unlink(path.as_c_str()).is_ok()) {
+    if PATH_TO_REMOVE_AT_FAULT.get().is_some_and(|path| rustix::fs::unlink(path.as_c_str()).is_ok()) {
         let line = b"invalid memory access: the state may be damaged; it is rebuilt at the next start\n";
         rustix::io::write(io::stderr(), line).unwrap_or_default();
     }
     let default = SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());
-    for (signal, earlier) in FAULTS.into_iter().zip(EARLIER_ACTIONS.get().copied().unwrap_or_default()) {
+    for (signal, earlier) in
+        MEMORY_FAULT_SIGNALS.into_iter().zip(PREVIOUS_SIGNAL_ACTIONS.get().copied().unwrap_or_default())
+    {
         // SAFETY: the action is the default one, or one that `sigaction` has returned for this signal.
         unsafe { sigaction(signal, &earlier.unwrap_or(default)) }.ok();
     }
@@ -225,7 +228,8 @@ mod tests {
     fn a_large_transaction_writes_pages_before_its_commit() {
         const IN_MEMORY_MAX: u64 = 1 << 14;
         let dir = tempfile::tempdir().unwrap();
-        let env = open(dir.path(), &EnvOptions { map_bytes_max: 1 << 31, readers_max: 4, durable: false }).unwrap();
+        let env =
+            open(dir.path(), &EnvOptions { map_bytes_max: 1 << 31, readers_max: 4, syncs_each_commit: false }).unwrap();
         let pages_in_file = || fs::metadata(dir.path().join("data.mdb")).unwrap().len() / page_bytes(&env);
         // Each value takes a page of its own.
         let value = vec![7; usize::try_from(page_bytes(&env)).unwrap() * 3 / 4];

@@ -3,10 +3,10 @@
 //! An error would end the node, and two followers whose disks another program fills would cost a cluster of three its majority. LMDB discards
 //! a transaction that does not fit, so the same entries can be applied again.
 
-use crate::systemd::Pulse;
+use crate::systemd::ProgressCounters;
 use crate::telemetry::chain;
 use heed::MdbError;
-use konsul_api::error::causes;
+use konsul_api::error::error_and_causes;
 use konsul_api::sync::lock;
 use konsul_state::StateError;
 use rustix::io::Errno;
@@ -24,26 +24,26 @@ const SHRINK_ATTEMPTS_MAX: u32 = 10;
 /// Pause between two later attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 200 });
 /// A disk on which a file cannot grow by this much is full.
-const PROBE_BYTES: usize = 1 << 20;
+const SPACE_PROBE_BYTES: usize = 1 << 20;
 
 /// The disk of the state, and whether writes wait for space there.
 #[derive(Debug)]
-pub(super) struct FullDisk {
+pub(super) struct FullDiskRetrier {
     /// The directory of the state.
     dir: PathBuf,
-    is_waiting: AtomicBool,
+    waits_for_space: AtomicBool,
     /// Whether the state was closed. Locked during each write, so that none follows the mark of a clean stop.
     is_closed: Mutex<bool>,
 }
 
-impl FullDisk {
-    pub(super) fn new(dir: PathBuf) -> FullDisk {
-        FullDisk { dir, is_waiting: AtomicBool::new(false), is_closed: Mutex::new(false) }
+impl FullDiskRetrier {
+    pub(super) fn new(dir: PathBuf) -> FullDiskRetrier {
+        FullDiskRetrier { dir, waits_for_space: AtomicBool::new(false), is_closed: Mutex::new(false) }
     }
 
     /// Returns whether a write waits for space.
-    pub(super) fn is_waiting(&self) -> bool {
-        self.is_waiting.load(Ordering::Relaxed)
+    pub(super) fn waits_for_space(&self) -> bool {
+        self.waits_for_space.load(Ordering::Relaxed)
     }
 
     /// Waits for the write that is in progress. All further writes fail.
@@ -67,16 +67,16 @@ impl FullDisk {
     /// Writes to the state. While the disk is full, repeats the write until it succeeds or the state is closed. `write` receives the number of
     /// failed attempts, and should write half as much after each one. An attempt that fails must leave the state unchanged. `trim` returns the
     /// space that the attempt took. `pulse` belongs to the calling thread.
-    pub(super) fn write<T>(
+    pub(super) fn write_with_retry<T>(
         &self,
-        pulse: &Pulse,
+        pulse: &ProgressCounters,
         trim: impl Fn(),
         mut write: impl FnMut(u32) -> Result<T, StateError>,
     ) -> Result<T, StateError> {
         let mut written = self.unless_closed(|| write(0));
         let (mut had_room, mut failed) = (false, 0);
         while let Err(error) = &written {
-            let is_full = self.has_caused(error);
+            let is_full = self.record_if_unwritable(error);
             // Space may have become free since the attempt. So an I/O error beside free space counts only the second time.
             if !is_full && (had_room || !is_io_failure(error)) {
                 break;
@@ -91,7 +91,7 @@ impl FullDisk {
             match self.unless_closed(|| write(failed)) {
                 // LMDB refuses all transactions after it could not write its first pages, which needs space on some file systems. The
                 // state is not damaged, so the error about the disk is returned.
-                Err(StateError::Begin { source: heed::Error::Mdb(MdbError::Panic), .. }) => break,
+                Err(StateError::BeginTxn { source: heed::Error::Mdb(MdbError::Panic), .. }) => break,
                 again => written = again,
             }
         }
@@ -100,11 +100,11 @@ impl FullDisk {
     }
 
     /// Repeats a step of the start while the disk is full. A read-only directory is an error there.
-    pub(super) fn wait<T, E: Error + 'static>(&self, step: impl Fn() -> Result<T, E>) -> Result<T, E> {
+    pub(super) fn retry_startup_step<T, E: Error + 'static>(&self, step: impl Fn() -> Result<T, E>) -> Result<T, E> {
         let mut done = step();
         while let Err(error) = &done
             && !is_read_only(error)
-            && self.has_caused(error)
+            && self.record_if_unwritable(error)
         {
             std::thread::sleep(RETRY_DELAY);
             done = step();
@@ -113,11 +113,11 @@ impl FullDisk {
         done
     }
 
-    /// Returns whether an error means that the disk is full or read-only. From the first such error until [`FullDisk::clear_waiting`], the node reports it.
-    pub(super) fn has_caused(&self, error: &(dyn Error + 'static)) -> bool {
+    /// Returns whether an error means that the disk is full or read-only. From the first such error until [`FullDiskRetrier::clear_waiting`], the node reports it.
+    pub(super) fn record_if_unwritable(&self, error: &(dyn Error + 'static)) -> bool {
         // LMDB reports a write that fitted only partly as an I/O error.
         let is_full = is_full(error) || is_read_only(error) || (is_io_failure(error) && !self.has_space());
-        if is_full && !self.is_waiting.swap(true, Ordering::Relaxed) {
+        if is_full && !self.waits_for_space.swap(true, Ordering::Relaxed) {
             tracing::error!(error = %chain(error), "the state waits for space on the disk");
         }
         is_full
@@ -125,7 +125,7 @@ impl FullDisk {
 
     /// Records that no write waits for space any more.
     pub(super) fn clear_waiting(&self) {
-        if self.is_waiting.swap(false, Ordering::Relaxed) {
+        if self.waits_for_space.swap(false, Ordering::Relaxed) {
             tracing::info!("the state does not wait for space on the disk any more");
         }
     }
@@ -134,7 +134,7 @@ impl FullDisk {
     fn has_space(&self) -> bool {
         let path = self.dir.join("probe.tmp");
         let opened = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&path);
-        let written = opened.and_then(|mut file| file.write_all(&vec![1; PROBE_BYTES]));
+        let written = opened.and_then(|mut file| file.write_all(&vec![1; SPACE_PROBE_BYTES]));
         drop(fs::remove_file(&path));
         !written.is_err_and(|error| is_full(&error))
     }
@@ -146,7 +146,7 @@ pub(super) fn entries_for_attempt(entries: usize, failed: u32) -> usize {
 }
 
 /// Returns the I/O error that a file operation or LMDB reported. heed does not return the latter as a cause.
-fn io_error<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e io::Error> {
+fn find_io_error<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e io::Error> {
     match error.downcast_ref::<heed::Error>() {
         Some(heed::Error::Io(error)) => Some(error),
         Some(_) | None => error.downcast_ref::<io::Error>(),
@@ -155,17 +155,19 @@ fn io_error<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e io::Error> {
 
 /// Returns whether the disk or a quota had no space for a write.
 pub(super) fn is_full(error: &(dyn Error + 'static)) -> bool {
-    let mut found = causes(error).filter_map(io_error);
+    let mut found = error_and_causes(error).filter_map(find_io_error);
     found.any(|error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
 }
 
 /// Returns whether the file system is read-only, which an error can cause at any time.
 pub(super) fn is_read_only(error: &(dyn Error + 'static)) -> bool {
-    causes(error).filter_map(io_error).any(|error| error.kind() == io::ErrorKind::ReadOnlyFilesystem)
+    error_and_causes(error).filter_map(find_io_error).any(|error| error.kind() == io::ErrorKind::ReadOnlyFilesystem)
 }
 
 fn is_io_failure(error: &(dyn Error + 'static)) -> bool {
-    causes(error).filter_map(io_error).any(|error| error.raw_os_error() == Some(Errno::IO.raw_os_error()))
+    error_and_causes(error)
+        .filter_map(find_io_error)
+        .any(|error| error.raw_os_error() == Some(Errno::IO.raw_os_error()))
 }
 
 #[cfg(test)]
@@ -174,20 +176,20 @@ mod tests {
     use konsul_api::number::to_u64;
     use std::cell::Cell;
 
-    fn failed(errno: Errno) -> StateError {
+    fn state_error(errno: Errno) -> StateError {
         StateError::Commit { source: heed::Error::Io(errno.into()) }
     }
 
     /// Writes until an attempt has no error to return. Returns the result and the number of attempts.
-    fn attempts(disk: &FullDisk, errors: &[Errno]) -> (Result<(), StateError>, usize) {
+    fn write_with_errors(disk: &FullDiskRetrier, errors: &[Errno]) -> (Result<(), StateError>, usize) {
         let count = Cell::new(0);
         let trimmed = Cell::new(0);
         let trim = || trimmed.set(trimmed.get() + 1);
-        let written = disk.write(&Pulse::new("test"), trim, |before| {
+        let written = disk.write_with_retry(&ProgressCounters::new("test"), trim, |before| {
             assert_eq!((to_u64(count.get()), trimmed.get()), (before.into(), before));
             let error = errors.get(count.replace(count.get() + 1));
-            assert_eq!(disk.is_waiting(), count.get() > 1 && errors[0] == Errno::NOSPC, "attempt {}", count.get());
-            error.map_or(Ok(()), |errno| Err(failed(*errno)))
+            assert_eq!(disk.waits_for_space(), count.get() > 1 && errors[0] == Errno::NOSPC, "attempt {}", count.get());
+            error.map_or(Ok(()), |errno| Err(state_error(*errno)))
         });
         (written, count.get())
     }
@@ -195,27 +197,27 @@ mod tests {
     #[test]
     fn a_write_is_repeated_until_there_is_space() {
         let dir = tempfile::tempdir().unwrap();
-        let disk = FullDisk::new(dir.path().to_owned());
-        let (written, count) = attempts(&disk, &[Errno::NOSPC, Errno::DQUOT, Errno::NOSPC]);
-        assert!(written.is_ok() && count == 4 && !disk.is_waiting(), "{written:?} after {count} attempts");
+        let disk = FullDiskRetrier::new(dir.path().to_owned());
+        let (written, count) = write_with_errors(&disk, &[Errno::NOSPC, Errno::DQUOT, Errno::NOSPC]);
+        assert!(written.is_ok() && count == 4 && !disk.waits_for_space(), "{written:?} after {count} attempts");
     }
 
     #[test]
     fn an_io_error_on_a_disk_with_space_is_retried_only_once() {
         let dir = tempfile::tempdir().unwrap();
-        let disk = FullDisk::new(dir.path().to_owned());
-        let (written, count) = attempts(&disk, &[Errno::IO; 5]);
+        let disk = FullDiskRetrier::new(dir.path().to_owned());
+        let (written, count) = write_with_errors(&disk, &[Errno::IO; 5]);
         assert!(written.is_err() && count == 2, "{written:?} after {count} attempts");
-        let (written, count) = attempts(&disk, &[Errno::ACCESS; 5]);
+        let (written, count) = write_with_errors(&disk, &[Errno::ACCESS; 5]);
         assert!(written.is_err() && count == 1, "{written:?} after {count} attempts");
     }
 
     #[test]
     fn a_closed_state_is_not_written_again() {
         let dir = tempfile::tempdir().unwrap();
-        let disk = FullDisk::new(dir.path().to_owned());
+        let disk = FullDiskRetrier::new(dir.path().to_owned());
         disk.close();
-        let (written, count) = attempts(&disk, &[Errno::NOSPC; 5]);
+        let (written, count) = write_with_errors(&disk, &[Errno::NOSPC; 5]);
         assert!(written.is_err() && count == 0, "{written:?} after {count} attempts");
     }
 }

@@ -13,15 +13,15 @@
 //! After a failed flush it is unknown which pages are on disk: the kernel reports the loss once, and a second flush succeeds. So the first
 //! failure removes the `TRUST` file. Damaged content removes it as well, and so do SIGBUS and SIGSEGV, which a damaged page can cause.
 //!
-//! A state that can be trusted may still be damaged, so each start checks its records, and after a clean stop also its [`Seal`].
+//! A state that can be trusted may still be damaged, so each start checks its records, and after a clean stop also its [`StateChecksum`].
 //!
 //! Each generation of the content has a directory of its own, `gen-<n>`, and the `TRUST` file names the one in use. To replace the content,
 //! a new directory is filled and synced, and then a new `TRUST` file is written. A crash leaves either the old content or the new one.
 
 use super::env::{self, EnvError, EnvOptions};
-use super::full_disk::{FullDisk, is_full, is_read_only};
+use super::full_disk::{FullDiskRetrier, is_full, is_read_only};
 use super::read_ahead::{ReadAhead, ScanBudget};
-use super::seal::Seal;
+use super::seal::StateChecksum;
 use crate::durable;
 use crate::metrics::StorageMetrics;
 use crate::telemetry::chain;
@@ -40,7 +40,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 const TRUST_FILE: &str = "TRUST";
-const READ_STATE: &str = "read the state in";
+const READ_STATE_OP: &str = "read the state in";
 /// Space in the map beyond the limit of the state. The leader accepts no more writes when the state reaches its limit. Entries that are in
 /// the log by then must still be applied on every node, also where the file has more free pages or the limit is lower. A restore briefly
 /// holds both the old and the new content.
@@ -50,26 +50,26 @@ const MAP_HEADROOM_BYTES: usize = 1 << 30;
 #[derive(Debug, thiserror::Error)]
 pub enum GenerationError {
     #[error("{op} {path}")]
-    File {
+    FileIo {
         op: &'static str,
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     #[error("open the state")]
-    Env {
+    OpenEnv {
         #[source]
         source: EnvError,
     },
     #[error("open the tables of the state")]
-    Tables {
+    OpenTables {
         #[source]
         source: StateError,
     },
     #[error("{path} has changed since the node stopped")]
-    Changed { path: PathBuf },
+    ChangedSinceStop { path: PathBuf },
     #[error("check the records of the state")]
-    Check {
+    CheckRecords {
         #[source]
         source: StateError,
     },
@@ -85,12 +85,12 @@ impl GenerationError {
     /// Whether the content is damaged, so that a rebuilt one can replace it.
     fn is_damage(&self) -> bool {
         match self {
-            GenerationError::Env { source: EnvError::Open { source, .. } } => env::is_damage(source),
-            GenerationError::Tables { source } | GenerationError::Check { source } => is_damage(source),
-            GenerationError::Changed { .. } => true,
-            GenerationError::File { op: READ_STATE, source, .. } => is_bad_sector(source),
-            GenerationError::File { .. }
-            | GenerationError::Env { source: EnvError::MakeDir { .. } | EnvError::Lock { .. } }
+            GenerationError::OpenEnv { source: EnvError::Open { source, .. } } => env::is_damage(source),
+            GenerationError::OpenTables { source } | GenerationError::CheckRecords { source } => is_damage(source),
+            GenerationError::ChangedSinceStop { .. } => true,
+            GenerationError::FileIo { op: READ_STATE_OP, source, .. } => is_bad_sector(source),
+            GenerationError::FileIo { .. }
+            | GenerationError::OpenEnv { source: EnvError::MakeDir { .. } | EnvError::LockFile { .. } }
             | GenerationError::Sync { .. } => false,
         }
     }
@@ -99,17 +99,17 @@ impl GenerationError {
 /// Whether the error means that the content is damaged, and not that this host or this binary caused it.
 pub(super) fn is_damage(error: &StateError) -> bool {
     match error {
-        StateError::Begin { source, .. }
+        StateError::BeginTxn { source, .. }
         | StateError::OpenTable { source, .. }
-        | StateError::Table { source, .. }
+        | StateError::TableOperation { source, .. }
         | StateError::Commit { source } => env::is_damage(source),
         StateError::Damaged { .. } => true,
-        StateError::Record { .. } | StateError::Format { .. } => !error.needs_newer_binary(),
-        StateError::Command { .. }
+        StateError::DamagedRecord { .. } | StateError::UnsupportedFormat { .. } => !error.needs_newer_binary(),
+        StateError::DecodeCommand { .. }
         | StateError::UnknownTable { .. }
-        | StateError::Order { .. }
-        | StateError::NotEmpty { .. }
-        | StateError::Version { .. }
+        | StateError::RecordOutOfOrder { .. }
+        | StateError::TableNotEmpty { .. }
+        | StateError::ClusterVersionTooNew { .. }
         | StateError::TooMuchToUndo => false,
     }
 }
@@ -129,16 +129,16 @@ pub fn distrust_after_memory_fault(dir: &Path) {
 
 /// One generation of the content.
 #[derive(Debug)]
-pub(super) struct Generation {
+pub(super) struct StateGeneration {
     number: u64,
     path: PathBuf,
     store: Store,
     read_ahead: ReadAhead,
     /// Whether the last attempt to shorten the file has failed.
-    is_untrimmed: AtomicBool,
+    has_trim_failed: AtomicBool,
 }
 
-impl Generation {
+impl StateGeneration {
     /// Returns the tables of the state.
     pub(super) fn store(&self) -> &Store {
         &self.store
@@ -151,8 +151,8 @@ impl Generation {
 
     /// Returns the space that a failed transaction took. On a read-only disk every attempt fails, so only the first one is logged.
     pub(super) fn trim(&self) {
-        let trimmed = env::trim(&self.path, self.store.env());
-        let has_failed_before = self.is_untrimmed.swap(trimmed.is_err(), Ordering::Relaxed);
+        let trimmed = env::trim_data_file(&self.path, self.store.env());
+        let has_failed_before = self.has_trim_failed.swap(trimmed.is_err(), Ordering::Relaxed);
         if let Some(error) = trimmed.err().filter(|_| !has_failed_before) {
             tracing::warn!(%error, path = %self.path.display(), "cannot shorten the file of the state");
         }
@@ -161,13 +161,13 @@ impl Generation {
 
 /// Creates, trusts and replaces generations.
 #[derive(Debug, Clone)]
-pub(super) struct Generations {
+pub(super) struct GenerationManager {
     dir: PathBuf,
     options: EnvOptions,
     held_fds: Vec<Arc<OwnedFd>>,
     /// The reason why the data that this process wrote is no longer trusted, if there is one.
-    distrusted: Arc<OnceLock<String>>,
-    full_disk: Arc<FullDisk>,
+    distrust_reason: Arc<OnceLock<String>>,
+    full_disk_retrier: Arc<FullDiskRetrier>,
 }
 
 /// The reason why an existing state was not used.
@@ -176,7 +176,7 @@ pub(super) enum DistrustReason {
     /// There was no state.
     Absent,
     /// It was not closed cleanly, and it was written during another boot or mount, or is a copy.
-    Unclean,
+    UncleanShutdown,
     /// It cannot be opened, for the given reason.
     Damaged(String),
 }
@@ -184,60 +184,60 @@ pub(super) enum DistrustReason {
 /// The generation that the `TRUST` file names.
 #[derive(Debug, Clone, Copy)]
 struct TrustRecord {
-    number: u64,
+    generation: u64,
     /// `None`: a version without checksums has used it last. Such a version writes the file anew when it opens the state.
-    seal: Option<Seal>,
+    checksum: Option<StateChecksum>,
 }
 
 /// The place where a file system is mounted, as far as it is known.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Mount {
+struct MountIdentity {
     /// The id of this boot of the machine, and the device.
-    disk: String,
+    boot_and_device: String,
     /// The id of the mount, if it is never reused during this boot.
-    mount: Option<u64>,
+    unique_mount_id: Option<u64>,
 }
 
-impl Mount {
+impl MountIdentity {
     /// Returns the form that the `TRUST` file holds.
-    fn text(&self) -> String {
-        match self.mount {
-            Some(mount) => format!("{} mount {mount}", self.disk),
-            None => format!("{} mount unknown", self.disk),
+    fn to_trust_text(&self) -> String {
+        match self.unique_mount_id {
+            Some(mount) => format!("{} mount {mount}", self.boot_and_device),
+            None => format!("{} mount unknown", self.boot_and_device),
         }
     }
 
     /// Whether the file system was mounted without a break since `written` was recorded, so that the content is still as it was written.
     /// `held_open` means that a descriptor of the directory was kept open since then.
-    fn is_same(&self, written: &str, held_open: bool) -> bool {
-        let same_disk = written.strip_prefix(&self.disk).is_some_and(|mount| mount.starts_with(' '));
-        same_disk && (held_open || (self.mount.is_some() && written == self.text()))
+    fn is_uninterrupted_since(&self, written: &str, held_open: bool) -> bool {
+        let same_disk = written.strip_prefix(&self.boot_and_device).is_some_and(|mount| mount.starts_with(' '));
+        same_disk && (held_open || (self.unique_mount_id.is_some() && written == self.to_trust_text()))
     }
 }
 
-fn failed(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> GenerationError {
+fn file_error(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> GenerationError {
     let path = path.to_owned();
-    move |source| GenerationError::File { op, path, source }
+    move |source| GenerationError::FileIo { op, path, source }
 }
 
-impl Generations {
+impl GenerationManager {
     /// Manages the generations below `dir`. That may be on tmpfs, which discards them when the machine stops. The state may grow to
     /// `options.map_bytes_max`.
-    pub(super) fn new(dir: PathBuf, options: EnvOptions) -> Result<Generations, GenerationError> {
+    pub(super) fn new(dir: PathBuf, options: EnvOptions) -> Result<GenerationManager, GenerationError> {
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
-        made.map_err(failed("make directory", &dir))?;
-        let full_disk = Arc::new(FullDisk::new(dir.clone()));
-        Ok(Generations { dir, options, held_fds: Vec::new(), distrusted: Arc::default(), full_disk })
+        made.map_err(file_error("make directory", &dir))?;
+        let full_disk_retrier = Arc::new(FullDiskRetrier::new(dir.clone()));
+        Ok(GenerationManager { dir, options, held_fds: Vec::new(), distrust_reason: Arc::default(), full_disk_retrier })
     }
 
     /// Adds the descriptors of the directory that were kept open since an earlier process of this node wrote there.
-    pub(super) fn with_held_fds(self, held_fds: Vec<Arc<OwnedFd>>) -> Generations {
-        Generations { held_fds, ..self }
+    pub(super) fn with_held_fds(self, held_fds: Vec<Arc<OwnedFd>>) -> GenerationManager {
+        GenerationManager { held_fds, ..self }
     }
 
     /// Whether one of the descriptors is of this directory. Then its file system was mounted without a break.
     pub(super) fn is_held_open(&self) -> Result<bool, GenerationError> {
-        let here = rustix::fs::stat(&self.dir).map_err(|e| failed("stat", &self.dir)(e.into()))?;
+        let here = rustix::fs::stat(&self.dir).map_err(|e| file_error("stat", &self.dir)(e.into()))?;
         Ok(self.held_fds.iter().any(|kept| {
             rustix::fs::fstat(kept).is_ok_and(|there| (there.st_dev, there.st_ino) == (here.st_dev, here.st_ino))
         }))
@@ -245,16 +245,19 @@ impl Generations {
 
     /// Opens the generation in use, if it can be trusted and is not damaged, and removes all others. Otherwise it removes no
     /// generation, because the caller does not know yet whether the state can be rebuilt.
-    pub(super) fn open(&self, metrics: &StorageMetrics) -> Result<Result<Generation, DistrustReason>, GenerationError> {
-        let trusted = match self.read_trust()? {
+    pub(super) fn open(
+        &self,
+        metrics: &StorageMetrics,
+    ) -> Result<Result<StateGeneration, DistrustReason>, GenerationError> {
+        let trusted = match self.read_trust_file()? {
             Ok(trusted) => trusted,
             Err(why) => return Ok(Err(why)),
         };
-        self.remove_others(Some(&self.path(trusted.number)))?;
+        self.remove_others(Some(&self.path(trusted.generation)))?;
         match self.open_checked(trusted, metrics) {
             Ok(generation) => {
                 // From here on the generation is written to, so the mark of a clean stop must be removed before the first write.
-                self.trust(&generation, Seal::Records)?;
+                self.write_trust_file(&generation, StateChecksum::OfRecords)?;
                 generation.trim();
                 Ok(Ok(generation))
             }
@@ -264,19 +267,19 @@ impl Generations {
     }
 
     /// Opens a generation, and compares it with its seal and with the checksum of its records.
-    fn open_checked(&self, trusted: TrustRecord, metrics: &StorageMetrics) -> Result<Generation, GenerationError> {
-        let TrustRecord { number, seal } = trusted;
-        if let Some(seal @ Seal::File(_)) = seal {
+    fn open_checked(&self, trusted: TrustRecord, metrics: &StorageMetrics) -> Result<StateGeneration, GenerationError> {
+        let TrustRecord { generation: number, checksum } = trusted;
+        if let Some(checksum @ StateChecksum::OfClosedFile(_)) = checksum {
             let path = data_file(&self.path(number));
-            let found = Seal::of_file(&path, Some(metrics)).map_err(failed(READ_STATE, &path))?;
-            if found != seal {
-                return Err(GenerationError::Changed { path });
+            let found = StateChecksum::of_file(&path, Some(metrics)).map_err(file_error(READ_STATE_OP, &path))?;
+            if found != checksum {
+                return Err(GenerationError::ChangedSinceStop { path });
             }
         }
         // The records are checked after a clean stop as well, because the file may have been damaged when it was sealed.
         // A damaged page can end the process in many ways, and the next start must not read it again.
         let path = self.dir.join(TRUST_FILE);
-        durable::remove(&path).map_err(|source| failed("remove", &path)(io::Error::other(source)))?;
+        durable::remove(&path).map_err(|source| file_error("remove", &path)(io::Error::other(source)))?;
         let generation = self.open_dir(number)?;
         let store = generation.store();
         let mut progress = metrics.begin_recovery(env::file_bytes(store.env()));
@@ -284,11 +287,11 @@ impl Generations {
         let mut advance = |record: Record<'_>| {
             let bytes = to_u64(record.key.len() + record.value.len());
             progress.advance(bytes);
-            if budget.runs_out(bytes) {
+            if budget.count_and_check_exhausted(bytes) {
                 generation.adapt_read_ahead();
             }
         };
-        let checked = match seal {
+        let checked = match checksum {
             None => store.reset_checksum(advance),
             Some(_) => store.view().and_then(|view| {
                 view.records(|record| {
@@ -297,13 +300,13 @@ impl Generations {
                 })
             }),
         };
-        checked.map_err(|source| GenerationError::Check { source })?;
+        checked.map_err(|source| GenerationError::CheckRecords { source })?;
         generation.adapt_read_ahead();
         Ok(generation)
     }
 
     /// Distrusts the state if a scan has found damage in this generation.
-    pub(super) fn distrust_if_damaged(&self, generation: &Generation) {
+    pub(super) fn distrust_if_damaged(&self, generation: &StateGeneration) {
         if let Some(why) = generation.store.damage() {
             self.distrust(why);
         }
@@ -311,7 +314,7 @@ impl Generations {
 
     /// Marks this state as unusable, so that the next start rebuilds it. The node must stop, because what it reads may already be wrong.
     pub(super) fn distrust(&self, why: &str) {
-        if self.distrusted.set(why.to_owned()).is_err() {
+        if self.distrust_reason.set(why.to_owned()).is_err() {
             return;
         }
         tracing::error!(%why, "the state may be damaged; it is rebuilt at the next start");
@@ -325,47 +328,50 @@ impl Generations {
     }
 
     /// Returns the reason why the state must no longer be used, if there is one.
-    pub(super) fn distrusted(&self) -> Option<&str> {
-        self.distrusted.get().map(String::as_str)
+    pub(super) fn distrust_reason(&self) -> Option<&str> {
+        self.distrust_reason.get().map(String::as_str)
     }
 
     /// Returns the part that repeats writes while the disk is full.
-    pub(super) fn full_disk(&self) -> &FullDisk {
-        &self.full_disk
+    pub(super) fn full_disk_retrier(&self) -> &FullDiskRetrier {
+        &self.full_disk_retrier
     }
 
     /// Creates an empty generation, which is not trusted yet.
-    pub(super) fn create_empty(&self, above: Option<&Generation>) -> Result<Generation, GenerationError> {
+    pub(super) fn create_empty(&self, above: Option<&StateGeneration>) -> Result<StateGeneration, GenerationError> {
         let number = above.map_or(1, |g| g.number + 1);
         let path = self.path(number);
         if path.exists() {
-            fs::remove_dir_all(&path).map_err(failed("remove", &path))?;
+            fs::remove_dir_all(&path).map_err(file_error("remove", &path))?;
         }
         self.open_dir(number)
     }
 
     /// Syncs a filled generation and makes it the one in use.
-    pub(super) fn adopt(&self, generation: Generation) -> Result<Generation, GenerationError> {
+    pub(super) fn sync_and_activate(&self, generation: StateGeneration) -> Result<StateGeneration, GenerationError> {
         self.sync(&generation)?;
-        self.trust(&generation, Seal::Records)?;
-        let Generation { number, store, .. } = generation;
+        self.write_trust_file(&generation, StateChecksum::OfRecords)?;
+        let StateGeneration { number, store, .. } = generation;
         let closing = store.env().clone().prepare_for_closing();
         drop(store);
         closing.wait();
-        self.open_dir(number).inspect(Generation::adapt_read_ahead)
+        self.open_dir(number).inspect(StateGeneration::adapt_read_ahead)
     }
 
     /// Syncs the state after the last write, so that it survives a stop of the machine.
-    pub(super) fn close(&self, generation: &Generation) -> Result<(), GenerationError> {
-        self.full_disk.close();
+    pub(super) fn close(&self, generation: &StateGeneration) -> Result<(), GenerationError> {
+        self.full_disk_retrier.close();
         self.distrust_if_damaged(generation);
         self.sync(generation)?;
         let path = data_file(&generation.path);
-        self.trust(generation, Seal::of_file(&path, None).map_err(failed(READ_STATE, &path))?)
+        self.write_trust_file(
+            generation,
+            StateChecksum::of_file(&path, None).map_err(file_error(READ_STATE_OP, &path))?,
+        )
     }
 
     /// Syncs the state and returns I/O errors. After such an error the state is no longer trusted.
-    pub(super) fn sync(&self, generation: &Generation) -> Result<(), GenerationError> {
+    pub(super) fn sync(&self, generation: &StateGeneration) -> Result<(), GenerationError> {
         generation.store.env().force_sync().map_err(|source| {
             // A read-only file system does not write the pages, but keeps them for later reads.
             if !is_read_only(&source) {
@@ -382,18 +388,18 @@ impl Generations {
 
     /// Removes every generation but this one.
     pub(super) fn remove_others(&self, keep: Option<&Path>) -> Result<(), GenerationError> {
-        for entry in fs::read_dir(&self.dir).map_err(failed("list", &self.dir))? {
-            let path = entry.map_err(failed("list", &self.dir))?.path();
+        for entry in fs::read_dir(&self.dir).map_err(file_error("list", &self.dir))? {
+            let path = entry.map_err(file_error("list", &self.dir))?.path();
             let ours = path.file_name().is_some_and(|n| n.to_string_lossy().starts_with("gen-"));
             if ours && Some(path.as_path()) != keep {
-                fs::remove_dir_all(&path).map_err(failed("remove", &path))?;
+                fs::remove_dir_all(&path).map_err(file_error("remove", &path))?;
             }
         }
         Ok(())
     }
 
     /// Returns the directory of a generation.
-    pub(super) fn path_of(&self, generation: &Generation) -> PathBuf {
+    pub(super) fn path_of(&self, generation: &StateGeneration) -> PathBuf {
         generation.path.clone()
     }
 
@@ -401,46 +407,52 @@ impl Generations {
         self.dir.join(format!("gen-{number}"))
     }
 
-    fn open_dir(&self, number: u64) -> Result<Generation, GenerationError> {
+    fn open_dir(&self, number: u64) -> Result<StateGeneration, GenerationError> {
         let path = self.path(number);
         let map_bytes_max = self.options.map_bytes_max.saturating_mul(2).saturating_add(MAP_HEADROOM_BYTES);
         let env = env::open(&path, &EnvOptions { map_bytes_max, ..self.options });
-        let store = Store::open(env.map_err(|source| GenerationError::Env { source })?);
-        let store = store.map_err(|source| GenerationError::Tables { source })?;
-        Ok(Generation { number, path, store, read_ahead: ReadAhead::default(), is_untrimmed: AtomicBool::new(false) })
+        let store = Store::open(env.map_err(|source| GenerationError::OpenEnv { source })?);
+        let store = store.map_err(|source| GenerationError::OpenTables { source })?;
+        Ok(StateGeneration {
+            number,
+            path,
+            store,
+            read_ahead: ReadAhead::default(),
+            has_trim_failed: AtomicBool::new(false),
+        })
     }
 
-    fn read_trust(&self) -> Result<Result<TrustRecord, DistrustReason>, GenerationError> {
+    fn read_trust_file(&self) -> Result<Result<TrustRecord, DistrustReason>, GenerationError> {
         let path = self.dir.join(TRUST_FILE);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Err(DistrustReason::Absent)),
             Err(e) if e.kind() == io::ErrorKind::InvalidData || is_bad_sector(&e) => {
-                return Ok(Err(DistrustReason::Damaged(chain(&failed("read", &path)(e)))));
+                return Ok(Err(DistrustReason::Damaged(chain(&file_error("read", &path)(e)))));
             }
-            Err(e) => return Err(failed("read", &path)(e)),
+            Err(e) => return Err(file_error("read", &path)(e)),
         };
         let field = |name: &str| text.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix('='));
-        let number = field("generation").and_then(|n| n.parse().ok());
-        let Some(number) = number.filter(|n| data_file(&self.path(*n)).exists()) else {
+        let generation = field("generation").and_then(|n| n.parse().ok());
+        let Some(generation) = generation.filter(|n| data_file(&self.path(*n)).exists()) else {
             return Ok(Err(DistrustReason::Absent));
         };
         let written = field("place").unwrap_or_default();
-        let is_same_file = field("file") == Some(file_id(&data_file(&self.path(number)))?.as_str());
-        let here = is_same_file && mount_of(&self.dir)?.is_same(written, self.is_held_open()?);
+        let is_same_file = field("file") == Some(file_id(&data_file(&self.path(generation)))?.as_str());
+        let here = is_same_file && mount_of(&self.dir)?.is_uninterrupted_since(written, self.is_held_open()?);
         let clean = field("clean") == Some("yes");
-        let seal = field("checksum").map(Seal::parse);
-        Ok(if here || clean { Ok(TrustRecord { number, seal }) } else { Err(DistrustReason::Unclean) })
+        let checksum = field("checksum").map(StateChecksum::parse);
+        Ok(if here || clean { Ok(TrustRecord { generation, checksum }) } else { Err(DistrustReason::UncleanShutdown) })
     }
 
-    fn trust(&self, generation: &Generation, seal: Seal) -> Result<(), GenerationError> {
-        if self.distrusted().is_some() {
+    fn write_trust_file(&self, generation: &StateGeneration, seal: StateChecksum) -> Result<(), GenerationError> {
+        if self.distrust_reason().is_some() {
             return Ok(());
         }
         let path = self.dir.join(TRUST_FILE);
-        let place = mount_of(&self.dir)?.text();
-        let clean = if seal == Seal::Records { "no" } else { "yes" };
-        let checksum = seal.text();
+        let place = mount_of(&self.dir)?.to_trust_text();
+        let clean = if seal == StateChecksum::OfRecords { "no" } else { "yes" };
+        let checksum = seal.to_trust_text();
         let file = file_id(&data_file(&generation.path))?;
         let number = generation.number;
         let text = format!("generation={number}\nplace={place}\nfile={file}\nclean={clean}\nchecksum={checksum}\n");
@@ -455,7 +467,7 @@ impl Generations {
             }
             written => written,
         }
-        .map_err(|source| failed("write", &path)(io::Error::other(source)))
+        .map_err(|source| file_error("write", &path)(io::Error::other(source)))
     }
 }
 
@@ -467,21 +479,24 @@ fn data_file(generation: &Path) -> PathBuf {
 fn file_id(path: &Path) -> Result<String, GenerationError> {
     let mask = StatxFlags::INO | StatxFlags::BTIME;
     let stat = rustix::fs::statx(rustix::fs::CWD, path, AtFlags::empty(), mask);
-    let stat = stat.map_err(|error| failed("stat", path)(error.into()))?;
+    let stat = stat.map_err(|error| file_error("stat", path)(error.into()))?;
     Ok(format!("{} born {}.{:09}", stat.stx_ino, stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec))
 }
 
-fn mount_of(dir: &Path) -> Result<Mount, GenerationError> {
-    const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+fn mount_of(dir: &Path) -> Result<MountIdentity, GenerationError> {
+    const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
     // STATX_MNT_ID_UNIQUE (Linux 6.8) returns a mount id that is not reused after an unmount. Older kernels ignore the bit and return an id
     // that the next mount may get.
     const MNT_ID_UNIQUE: u32 = 0x4000;
-    let boot = fs::read_to_string(BOOT_ID).map_err(failed("read", Path::new(BOOT_ID)))?;
+    let boot = fs::read_to_string(BOOT_ID_PATH).map_err(file_error("read", Path::new(BOOT_ID_PATH)))?;
     let mask = StatxFlags::MNT_ID | StatxFlags::from_bits_retain(MNT_ID_UNIQUE);
-    let stat =
-        rustix::fs::statx(rustix::fs::CWD, dir, AtFlags::empty(), mask).map_err(|e| failed("stat", dir)(e.into()))?;
-    let disk = format!("{} dev {}:{}", boot.trim(), stat.stx_dev_major, stat.stx_dev_minor);
-    Ok(Mount { disk, mount: (stat.stx_mask & MNT_ID_UNIQUE != 0).then_some(stat.stx_mnt_id) })
+    let stat = rustix::fs::statx(rustix::fs::CWD, dir, AtFlags::empty(), mask)
+        .map_err(|e| file_error("stat", dir)(e.into()))?;
+    let boot_and_device = format!("{} dev {}:{}", boot.trim(), stat.stx_dev_major, stat.stx_dev_minor);
+    Ok(MountIdentity {
+        boot_and_device,
+        unique_mount_id: (stat.stx_mask & MNT_ID_UNIQUE != 0).then_some(stat.stx_mnt_id),
+    })
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ impl Identity {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Identity, DecodeError> {
-        codec::versioned(bytes, |from| {
+        codec::decode_versioned(bytes, |from| {
             Ok(Identity {
                 cluster_id: from.array("cluster id")?,
                 node_id: from.u64("node id")?,

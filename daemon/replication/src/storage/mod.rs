@@ -38,18 +38,18 @@ pub use generation::distrust_after_memory_fault;
 pub use identity::Identity;
 pub use log::{ElectionGrace, LogReader, LogStore};
 pub use member_name::{member_identity, member_name};
-pub use newer_version::needs_newer;
+pub use newer_version::newer_version_reason;
 pub use offline_recovery::{
-    InspectError, OfflineNode, clear_left_behind, disk_rollback, inspect_node, left_behind, mark_disk_rollback,
-    mark_left_behind, set_aside_if_due, set_aside_later,
+    InspectError, OfflineNode, clear_recovery_exclusion, disk_rollback_reason, inspect_node, mark_disk_rollback,
+    mark_excluded_by_recovery, quarantine_at_next_start, quarantine_if_requested, recovery_exclusion_reason,
 };
 pub use open_error::OpenError;
 pub use page_size::{PAGE_BYTES, PageSizeError, check_page_size};
-pub use recovery::{Report, Storage, StorageConfig};
-pub use scratch::{Scratch, ScratchError};
-pub use session_times::{SessionQueue, SessionTimes};
+pub use recovery::{StartupReport, Storage, StorageConfig};
+pub use scratch::{ScratchError, ScratchState};
+pub use session_times::{SessionExpiryTracker, SessionQueue};
 pub use snapshot_file::SnapshotFile;
-pub use space::{Space, SpaceConfig, StorageUsage};
+pub use space::{SpaceConfig, SpaceMonitor, StorageUsage};
 pub use state_machine::{SnapshotBuilder, StateMachine, StateStore, position_of};
 pub use waiting_node::discard_unused_storage;
 

@@ -32,11 +32,11 @@ pub struct OfflineNode {
     /// The last committed entry, as far as this node had recorded it.
     pub committed: Option<LogId>,
     /// The last entry that was purged from the log; entries up to it are only in the snapshot.
-    pub purged: Option<LogId>,
+    pub last_purged: Option<LogId>,
     /// The last entry, either in the log or in the snapshot.
     pub last: Option<LogId>,
     /// The last entry of the newest undamaged snapshot.
-    pub snapshot: Option<LogId>,
+    pub snapshot_last_id: Option<LogId>,
     /// The newest membership that the node knows, committed or not, because nodes act on it as soon as they have it.
     pub membership: StoredMembership,
     /// The reason why the data cannot be used, if it is damaged.
@@ -47,7 +47,7 @@ pub struct OfflineNode {
 #[derive(Debug, thiserror::Error)]
 pub enum InspectError {
     #[error("{path} contains no log of a node; is it the data directory (`storage.data_dir`)?")]
-    NoNode { path: PathBuf },
+    NoNodeData { path: PathBuf },
     #[error("look at {path}")]
     Open {
         path: PathBuf,
@@ -60,10 +60,10 @@ pub enum InspectError {
 pub fn inspect_node(data_dir: &Path) -> Result<OfflineNode, InspectError> {
     let path = data_dir.join("raft");
     if !log::exists(&path) {
-        return Err(InspectError::NoNode { path: data_dir.to_owned() });
+        return Err(InspectError::NoNodeData { path: data_dir.to_owned() });
     }
     let failed = |source| InspectError::Open { path: data_dir.to_owned(), source };
-    let _lock = recovery::lock(data_dir).map_err(failed)?;
+    let _lock = recovery::lock_data_dir(data_dir).map_err(failed)?;
     // Both read large files completely.
     let (found, sound) = std::thread::scope(|scope| {
         let snapshots = scope.spawn(|| intact_snapshot(data_dir));
@@ -74,14 +74,14 @@ pub fn inspect_node(data_dir: &Path) -> Result<OfflineNode, InspectError> {
         Ok(found) => found,
         Err(OpenError::DamagedLog { why, .. }) => {
             let none = StoredMembership::default();
-            let (identity, vote, committed, purged, last) = (None, None, None, None, None);
+            let (identity, vote, committed, last_purged, last) = (None, None, None, None, None);
             return Ok(OfflineNode {
                 identity,
                 vote,
                 committed,
-                purged,
+                last_purged,
                 last,
-                snapshot: None,
+                snapshot_last_id: None,
                 membership: none,
                 damage: Some(why),
             });
@@ -90,20 +90,21 @@ pub fn inspect_node(data_dir: &Path) -> Result<OfflineNode, InspectError> {
     };
     let newest = snapshots.as_ref().map(|meta| meta.last_log_id).unwrap_or_default();
     let of_snapshot = snapshots.map(|meta| meta.last_membership).unwrap_or_default();
-    let purged = found.last_purged;
-    if purged > newest {
-        let (purged, newest) = (purged.map_or(0, |id| id.index), newest.map_or(0, |id| id.index));
-        damage = Some(format!("the log begins after {purged}, but the newest undamaged snapshot ends at {newest}"));
+    let last_purged = found.last_purged;
+    if last_purged > newest {
+        let (last_purged, newest) = (last_purged.map_or(0, |id| id.index), newest.map_or(0, |id| id.index));
+        damage =
+            Some(format!("the log begins after {last_purged}, but the newest undamaged snapshot ends at {newest}"));
     }
     let in_log = found.membership;
     Ok(OfflineNode {
         membership: in_log.filter(|stored| *stored.log_id() > *of_snapshot.log_id()).unwrap_or(of_snapshot),
-        last: found.last.max(purged).max(newest),
+        last: found.last.max(last_purged).max(newest),
         vote: found.vote,
         committed: found.committed.max(newest),
         identity: found.identity,
-        snapshot: newest,
-        purged,
+        snapshot_last_id: newest,
+        last_purged,
         damage,
     })
 }
@@ -114,7 +115,7 @@ fn intact_snapshot(data_dir: &Path) -> (Option<SnapshotMeta>, Option<String>) {
     if !dir.is_dir() {
         return (None, None);
     }
-    let listed = SnapshotDir::at(dir).list();
+    let listed = SnapshotDir::read_only(dir).list();
     let list = match listed {
         Ok(list) => list,
         Err(error) => return (None, Some(chain(&error))),
@@ -136,7 +137,7 @@ impl Storage {
         let none = || io::Error::other("this node is not a member of a cluster");
         let identity = self.identity.clone().ok_or_else(none)?;
         let state = self.log.get_log_state().await?;
-        let (applied, _) = self.state.store().position().map_err(io::Error::other)?;
+        let (applied, _) = self.state.store().applied_position().map_err(io::Error::other)?;
         let covered = self.state.store().newest_snapshot().and_then(|v| v.meta.last_log_id);
         let last = state.last_log_id.max(applied).max(covered);
         if last > state.last_log_id
@@ -178,7 +179,7 @@ impl Storage {
         let last_membership = StoredMembership::new(Some(last), alone.map_err(io::Error::other)?);
         let meta = SnapshotMeta { last_log_id: Some(last), last_membership };
         let view = store.view().map_err(io::Error::other)?;
-        self.state.store().snapshots().write_first(&meta, &view).map_err(io::Error::other)?;
+        self.state.store().snapshots().write_for_bootstrap(&meta, &view).map_err(io::Error::other)?;
         drop(view);
         self.log.save_vote(&Vote { leader_id: LeaderId { term, node_id }, committed: false }).await?;
         // The identity is written last: without it, the directory belongs to no node.
@@ -193,11 +194,11 @@ impl Storage {
 }
 
 /// The file that keeps a node from starting after its cluster continued without it.
-const LEFT_BEHIND_MARKER: &str = "LEFT_BEHIND";
+const EXCLUDED_BY_RECOVERY_FILE: &str = "LEFT_BEHIND";
 
 /// Returns the reason why the node of this data directory must not start, if there is one.
-pub fn left_behind(data_dir: &Path) -> io::Result<Option<String>> {
-    read_marker(&data_dir.join(LEFT_BEHIND_MARKER))
+pub fn recovery_exclusion_reason(data_dir: &Path) -> io::Result<Option<String>> {
+    read_marker(&data_dir.join(EXCLUDED_BY_RECOVERY_FILE))
 }
 
 /// Returns `None` if the file does not exist.
@@ -210,13 +211,13 @@ fn read_marker(path: &Path) -> io::Result<Option<String>> {
 }
 
 /// Keeps the node of this data directory from starting again.
-pub fn mark_left_behind(data_dir: &Path, why: &str) -> Result<(), DurableError> {
-    durable::write(&data_dir.join(LEFT_BEHIND_MARKER), why.as_bytes())
+pub fn mark_excluded_by_recovery(data_dir: &Path, why: &str) -> Result<(), DurableError> {
+    durable::write(&data_dir.join(EXCLUDED_BY_RECOVERY_FILE), why.as_bytes())
 }
 
 /// Lets the node of this data directory start again.
-pub fn clear_left_behind(data_dir: &Path) -> Result<(), DurableError> {
-    durable::remove(&data_dir.join(LEFT_BEHIND_MARKER)).map(drop)
+pub fn clear_recovery_exclusion(data_dir: &Path) -> Result<(), DurableError> {
+    durable::remove(&data_dir.join(EXCLUDED_BY_RECOVERY_FILE)).map(drop)
 }
 
 /// The file that records that the disk of this node was restored to an older state.
@@ -228,29 +229,29 @@ pub fn mark_disk_rollback(data_dir: &Path, how: &str) -> Result<(), DurableError
 }
 
 /// Returns how it was detected that the disk of this node was restored to an older state, if it was.
-pub fn disk_rollback(data_dir: &Path) -> io::Result<Option<String>> {
+pub fn disk_rollback_reason(data_dir: &Path) -> io::Result<Option<String>> {
     read_marker(&data_dir.join(ROLLBACK_MARKER))
 }
 
 /// The file that makes the next start set the data of this node aside, because its cluster cannot use it.
-const SET_ASIDE_MARKER: &str = "SET_ASIDE";
+const QUARANTINE_MARKER: &str = "SET_ASIDE";
 /// The certificates that the cluster issued to this node. They name its id, which is lost with its data.
 const TLS_DIR: &str = "tls";
 
 /// Makes the next start set the data of this node aside.
-pub fn set_aside_later(data_dir: &Path, why: &str) -> Result<(), DurableError> {
-    durable::write(&data_dir.join(SET_ASIDE_MARKER), why.as_bytes())
+pub fn quarantine_at_next_start(data_dir: &Path, why: &str) -> Result<(), DurableError> {
+    durable::write(&data_dir.join(QUARANTINE_MARKER), why.as_bytes())
 }
 
 /// Moves the data of this node into a directory with this name, if that was requested. Returns its path and the reason.
-pub fn set_aside_if_due(config: &StorageConfig, name: &str) -> Result<Option<(PathBuf, String)>, OpenError> {
+pub fn quarantine_if_requested(config: &StorageConfig, name: &str) -> Result<Option<(PathBuf, String)>, OpenError> {
     let failed = |op, path: &Path| {
         let path = path.to_owned();
-        move |source| OpenError::File { op, path, source }
+        move |source| OpenError::FileIo { op, path, source }
     };
-    let order = config.data_dir.join(SET_ASIDE_MARKER);
+    let order = config.data_dir.join(QUARANTINE_MARKER);
     let Some(why) = read_marker(&order).map_err(failed("read", &order))? else { return Ok(None) };
-    let _lock = recovery::lock(&config.data_dir)?;
+    let _lock = recovery::lock_data_dir(&config.data_dir)?;
     let aside = Storage::quarantine(config, name)?;
     for part in [TLS_DIR, ROLLBACK_MARKER] {
         let from = config.data_dir.join(part);

@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The state fits if the memory is this many times as large. The process, the log and the snapshots need the rest.
-const MEMORY_PER_STATE: u64 = 2;
+const MEMORY_TO_STATE_RATIO_MIN: u64 = 2;
 
 /// The read-ahead in the map of one environment.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(super) struct ReadAhead {
 impl ReadAhead {
     /// Adapts to the current sizes of the state and the memory.
     pub(super) fn adapt(&self, store: &Store) {
-        let Some(memory_bytes) = memory_limit::bytes() else { return };
+        let Some(memory_bytes) = memory_limit::effective_bytes() else { return };
         if let Err(error) = self.adapt_to(store, memory_bytes) {
             tracing::warn!(error = chain(&*error), "cannot adapt the read-ahead to the size of the state");
         }
@@ -33,11 +33,11 @@ impl ReadAhead {
     fn adapt_to(&self, store: &Store, memory_bytes: u64) -> Result<(), Box<dyn Error>> {
         let view = store.view()?;
         let state_bytes = env::file_use(store.env(), view.pages_in_use()?).used_bytes;
-        let is_large = state_bytes > memory_bytes / MEMORY_PER_STATE;
+        let is_large = state_bytes > memory_bytes / MEMORY_TO_STATE_RATIO_MIN;
         if self.is_off.load(Ordering::Relaxed) == is_large {
             return Ok(());
         }
-        env::set_read_ahead(map_of(&view)?, !is_large)?;
+        env::set_read_ahead(mapped_range_of(&view)?, !is_large)?;
         self.is_off.store(is_large, Ordering::Relaxed);
         if is_large {
             tracing::warn!(
@@ -55,50 +55,52 @@ impl ReadAhead {
 /// Limits what a scan of all records may read from the disk with read-ahead. Records mostly lie in the order of the scan, and read-ahead
 /// then saves most requests to the disk. If they are scattered over a state that does not fit, it reads the file again and again.
 pub(super) struct ScanBudget {
-    /// The value of [`disk_bytes`] at which the budget has run out; `None`: it has.
+    /// The value of [`thread_disk_read_bytes`] at which the budget has run out; `None`: it has.
     disk_bytes_max: Option<u64>,
     unchecked_bytes: u64,
 }
 
 impl ScanBudget {
     /// The bytes of records between two checks of the counter of the kernel.
-    const CHECK_BYTES: u64 = 256 << 10;
+    const BYTES_BETWEEN_CHECKS: u64 = 256 << 10;
     /// How many times the scan may read the file.
     const PASSES_MAX: u64 = 3;
 
     pub(super) fn new(file_bytes: u64) -> ScanBudget {
-        let disk_bytes_max = disk_bytes().unwrap_or_default() + Self::PASSES_MAX * file_bytes;
+        let disk_bytes_max = thread_disk_read_bytes().unwrap_or_default() + Self::PASSES_MAX * file_bytes;
         ScanBudget { disk_bytes_max: Some(disk_bytes_max), unchecked_bytes: 0 }
     }
 
     /// Counts a record. Returns `true` once: when the budget runs out, or if the kernel does not count.
-    pub(super) fn runs_out(&mut self, record_bytes: u64) -> bool {
+    pub(super) fn count_and_check_exhausted(&mut self, record_bytes: u64) -> bool {
         self.unchecked_bytes += record_bytes;
-        if self.unchecked_bytes < Self::CHECK_BYTES {
+        if self.unchecked_bytes < Self::BYTES_BETWEEN_CHECKS {
             return false;
         }
         self.unchecked_bytes = 0;
-        self.disk_bytes_max.take_if(|max| disk_bytes().is_none_or(|read| read >= *max)).is_some()
+        self.disk_bytes_max.take_if(|max| thread_disk_read_bytes().is_none_or(|read| read >= *max)).is_some()
     }
 }
 
 /// Returns the bytes that this thread has read from disks.
-fn disk_bytes() -> Option<u64> {
+fn thread_disk_read_bytes() -> Option<u64> {
     let counters = fs::read_to_string("/proc/thread-self/io").ok()?;
     counters.lines().find_map(|line| line.strip_prefix("read_bytes: "))?.parse().ok()
 }
 
 /// Returns the addresses at which the file is mapped. LMDB does not expose them, but its values point into the map.
-fn map_of(view: &View) -> Result<Range<usize>, Box<dyn Error>> {
-    let (log_id, _) = view.position()?.ok_or("the state is empty")?;
+fn mapped_range_of(view: &View) -> Result<Range<usize>, Box<dyn Error>> {
+    let (log_id, _) = view.raft_position()?.ok_or("the state is empty")?;
     let maps = fs::read("/proc/self/maps")?;
-    let found =
-        String::from_utf8_lossy(&maps).lines().filter_map(addresses).find(|map| map.contains(&log_id.as_ptr().addr()));
+    let found = String::from_utf8_lossy(&maps)
+        .lines()
+        .filter_map(parse_address_range)
+        .find(|map| map.contains(&log_id.as_ptr().addr()));
     Ok(found.ok_or("/proc/self/maps does not list the state")?)
 }
 
 /// Returns the addresses at the beginning of a line of /proc/self/maps.
-fn addresses(line: &str) -> Option<Range<usize>> {
+fn parse_address_range(line: &str) -> Option<Range<usize>> {
     let (start, end) = line.split_once(' ')?.0.split_once('-')?;
     Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
 }
@@ -112,18 +114,21 @@ mod tests {
     #[test]
     fn a_scan_reads_ahead_until_its_budget_runs_out() {
         let mut spent = ScanBudget::new(0);
-        let records = [1, ScanBudget::CHECK_BYTES, ScanBudget::CHECK_BYTES];
-        assert_eq!(records.map(|bytes| spent.runs_out(bytes)), [false, true, false]);
-        assert_eq!(ScanBudget::new(1 << 40).runs_out(ScanBudget::CHECK_BYTES), disk_bytes().is_none());
+        let records = [1, ScanBudget::BYTES_BETWEEN_CHECKS, ScanBudget::BYTES_BETWEEN_CHECKS];
+        assert_eq!(records.map(|bytes| spent.count_and_check_exhausted(bytes)), [false, true, false]);
+        assert_eq!(
+            ScanBudget::new(1 << 40).count_and_check_exhausted(ScanBudget::BYTES_BETWEEN_CHECKS),
+            thread_disk_read_bytes().is_none()
+        );
     }
 
     #[test]
     fn the_kernel_reads_ahead_only_while_the_state_fits() {
         let dir = tempfile::tempdir().unwrap();
-        let options = EnvOptions { map_bytes_max: 1 << 26, readers_max: 4, durable: false };
+        let options = EnvOptions { map_bytes_max: 1 << 26, readers_max: 4, syncs_each_commit: false };
         let store = Store::open(env::open(dir.path(), &options).unwrap()).unwrap();
         let mut batch = store.batch().unwrap();
-        batch.set_position(Index::new(1), b"log id", None).unwrap();
+        batch.set_raft_position(Index::new(1), b"log id", None).unwrap();
         batch.commit().unwrap();
         let is_random = || {
             let maps = fs::read_to_string("/proc/self/smaps").unwrap();

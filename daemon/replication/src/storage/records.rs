@@ -21,7 +21,7 @@ impl RecordWriter {
     /// Appends one record to `out`. Returns the number of bytes written.
     pub fn put(&mut self, record: &Record<'_>, out: &mut impl Write) -> io::Result<usize> {
         self.scratch.clear();
-        let mut line = Writer::over(std::mem::take(&mut self.scratch));
+        let mut line = Writer::from_buffer(std::mem::take(&mut self.scratch));
         line.u8(record.table);
         line.bytes(record.key);
         line.usize(record.value.len());
@@ -35,52 +35,52 @@ impl RecordWriter {
 /// Reads records back.
 #[derive(Debug)]
 pub struct RecordReader<R> {
-    from: R,
+    input: R,
     key: Vec<u8>,
     value: Vec<u8>,
 }
 
 impl<R: Read> RecordReader<R> {
-    pub fn new(from: R) -> RecordReader<R> {
-        RecordReader { from, key: Vec::new(), value: Vec::new() }
+    pub fn new(input: R) -> RecordReader<R> {
+        RecordReader { input, key: Vec::new(), value: Vec::new() }
     }
 
     /// Reads the next record, which must exist. Damage is reported as [`io::ErrorKind::InvalidData`] or as an unexpected end.
     pub fn read(&mut self) -> io::Result<Record<'_>> {
         let mut table = [0];
-        self.from.read_exact(&mut table)?;
+        self.input.read_exact(&mut table)?;
         for part in [&mut self.key, &mut self.value] {
-            let len = read_len(&mut self.from)?;
+            let len = read_len(&mut self.input)?;
             if len > RECORD_BYTES_MAX {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a record of {len} bytes")));
             }
             part.resize(len, 0);
-            self.from.read_exact(part)?;
+            self.input.read_exact(part)?;
         }
         Ok(Record { table: table[0], key: &self.key, value: &self.value })
     }
 
     /// Whether no record follows. Reads to the end of the stream, so that the checksum of the stream is verified.
     pub fn is_at_end(&mut self) -> io::Result<bool> {
-        Ok(io::copy(&mut self.from, &mut io::sink())? == 0)
+        Ok(io::copy(&mut self.input, &mut io::sink())? == 0)
     }
 }
 
 /// Passes writes through and hashes them.
 #[derive(Debug)]
-pub struct Hashing<W> {
+pub struct HashingWriter<W> {
     inner: W,
     hash: Sha256,
     bytes: u64,
 }
 
-impl<W> Hashing<W> {
-    pub fn new(inner: W) -> Hashing<W> {
-        Hashing { inner, hash: Sha256::new(), bytes: 0 }
+impl<W> HashingWriter<W> {
+    pub fn new(inner: W) -> HashingWriter<W> {
+        HashingWriter { inner, hash: Sha256::new(), bytes: 0 }
     }
 
     /// Returns the SHA-256 of the bytes written so far.
-    pub fn sum(&self) -> [u8; 32] {
+    pub fn sha256(&self) -> [u8; 32] {
         self.hash.clone().finalize().into()
     }
 
@@ -90,7 +90,7 @@ impl<W> Hashing<W> {
     }
 }
 
-impl<W: Write> Write for Hashing<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         let n = self.inner.write(buf)?;
         self.hash.update(&buf[..n]);

@@ -4,13 +4,13 @@
 //! (see `generation`). Otherwise it begins empty, and openraft fills it from the newest verified snapshot and the log. A follower that is
 //! far behind is updated in the same way, so this path is exercised regularly.
 
-use super::check_point::CheckPoints;
+use super::check_point::CheckPointDigester;
 use super::env::EnvOptions;
-use super::fence::{FENCED, Fence};
-use super::generation::{DistrustReason, Generation, Generations, is_damage};
+use super::fence::{FENCE_FILE, Fence};
+use super::generation::{DistrustReason, GenerationManager, StateGeneration, is_damage};
 use super::identity::Identity;
 use super::log::{self, LogConfig, LogStore};
-use super::open_error::{OpenError, failed};
+use super::open_error::{OpenError, file_error};
 use super::snapshot::{self, SnapshotDir, SnapshotError, VerifiedSnapshot};
 use super::state_machine::{StateMachine, StateStore, position_of};
 use crate::durable;
@@ -41,16 +41,16 @@ pub struct StorageConfig {
     /// Upper bound of the entries in one replication message, in bytes.
     pub payload_bytes_max: usize,
     /// Descriptors of the state's directory that an earlier process of this node opened and the service manager kept open.
-    pub held_fds: Vec<Arc<OwnedFd>>,
+    pub held_state_dir_fds: Vec<Arc<OwnedFd>>,
 }
 
 /// The findings of a start, for the journal, the metrics and the health report.
 #[derive(Debug, Clone, Default)]
-pub struct Report {
+pub struct StartupReport {
     /// The number of log entries that were checked.
-    pub log_entries: u64,
+    pub verified_log_entries: u64,
     /// The reason why the state was rebuilt, if it was.
-    pub rebuilt: Option<String>,
+    pub rebuild_reason: Option<String>,
     /// Damaged snapshots that were set aside.
     pub damaged_snapshots: Vec<String>,
 }
@@ -60,10 +60,10 @@ pub struct Storage {
     pub log: LogStore,
     pub state: StateMachine,
     pub identity: Option<Identity>,
-    pub report: Report,
+    pub startup_report: StartupReport,
     pub fence: Fence,
     /// The directory of the state, if no descriptor of it was kept open.
-    dir_to_hold: Option<PathBuf>,
+    open_dir_for_fd_store: Option<PathBuf>,
     /// Held while the process lives, because two daemons with one directory would destroy it.
     _locks: [File; 2],
 }
@@ -72,46 +72,59 @@ impl Storage {
     /// Opens everything below `config.data_dir`, and creates it if it is new.
     pub fn open(config: &StorageConfig, watches: Watches, metrics: &StorageMetrics) -> Result<Storage, OpenError> {
         durable::create_dir_all(&config.data_dir)
-            .map_err(|error| failed("make directory", &config.data_dir)(io::Error::other(error)))?;
-        let lock = lock(&config.data_dir)?;
-        let mut report = Report::default();
-        let log = log::open(config.log(), metrics.clone())?;
-        report.log_entries = log.entries;
+            .map_err(|error| file_error("make directory", &config.data_dir)(io::Error::other(error)))?;
+        let lock = lock_data_dir(&config.data_dir)?;
+        let mut startup_report = StartupReport::default();
+        let log = log::open(config.log_config(), metrics.clone())?;
+        startup_report.verified_log_entries = log.verified_entries;
 
         let snapshots = SnapshotDir::open(config.data_dir.join("snap"));
         let snapshots = snapshots.map_err(|source| OpenError::Snapshots { source })?;
-        let options = EnvOptions { map_bytes_max: config.map_bytes_max, readers_max: 1024, durable: false };
+        let options = EnvOptions { map_bytes_max: config.map_bytes_max, readers_max: 1024, syncs_each_commit: false };
         let state_failed = |source| OpenError::State { source };
-        let generations = Generations::new(config.state_dir.clone(), options).map_err(state_failed)?;
+        let generations = GenerationManager::new(config.state_dir.clone(), options).map_err(state_failed)?;
         let state_lock = lock_state(&config.state_dir)?;
-        let generations = generations.with_held_fds(config.held_fds.clone());
-        let dir_to_hold = (!generations.is_held_open().map_err(state_failed)?).then(|| config.state_dir.clone());
-        let opened = generations.full_disk().wait(|| generations.open(metrics)).map_err(state_failed)?;
+        let generations = generations.with_held_fds(config.held_state_dir_fds.clone());
+        let open_dir_for_fd_store =
+            (!generations.is_held_open().map_err(state_failed)?).then(|| config.state_dir.clone());
+        let opened =
+            generations.full_disk_retrier().retry_startup_step(|| generations.open(metrics)).map_err(state_failed)?;
 
         let (generation, newest) = match opened.and_then(check_readable) {
             // The state is complete, so the snapshots are verified later and do not delay the start.
             Ok(generation) => (generation, peek_snapshot(&snapshots)?),
             Err(why) => {
-                let newest = verified_snapshot(&snapshots, &mut report, metrics)?;
-                check_no_gap(config, &log.purged, newest.as_ref())?;
-                if why != DistrustReason::Absent || log.purged.is_some() || newest.is_some() {
-                    report.rebuilt = Some(describe_distrust(&why));
+                let newest = verified_snapshot(&snapshots, &mut startup_report, metrics)?;
+                check_no_gap(config, &log.last_purged, newest.as_ref())?;
+                if why != DistrustReason::Absent || log.last_purged.is_some() || newest.is_some() {
+                    startup_report.rebuild_reason = Some(describe_distrust(&why));
                 }
                 generations.remove_others(None).map_err(state_failed)?;
-                let empty = || generations.adopt(generations.create_empty(None)?);
-                (generations.full_disk().wait(empty).map_err(state_failed)?, newest)
+                let empty = || generations.sync_and_activate(generations.create_empty(None)?);
+                (generations.full_disk_retrier().retry_startup_step(empty).map_err(state_failed)?, newest)
             }
         };
-        let check_points = CheckPoints::start();
-        let check_points = check_points.map_err(failed("start the digest thread of", &config.data_dir))?;
+        let check_points = CheckPointDigester::start();
+        let check_points = check_points.map_err(file_error("start the digest thread of", &config.data_dir))?;
         let state = StateStore::new(generation, generations, snapshots, newest, watches, check_points, metrics.clone());
-        state.view().and_then(|view| state.read_facts(&view)).map_err(|source| OpenError::Position { source })?;
-        snapshot_unlogged(&state, log.last)?;
+        state
+            .view()
+            .and_then(|view| state.reload_cluster_facts(&view))
+            .map_err(|source| OpenError::ReadAppliedPosition { source })?;
+        snapshot_if_ahead_of_log(&state, log.last)?;
         let state =
-            StateMachine::start(Arc::new(state)).map_err(failed("start the apply thread of", &config.data_dir))?;
+            StateMachine::start(Arc::new(state)).map_err(file_error("start the apply thread of", &config.data_dir))?;
         let identity = log.identity;
-        let fence = Fence::open(&config.data_dir).map_err(failed("look for a fence in", &config.data_dir))?;
-        Ok(Storage { log: log.store, state, identity, report, fence, dir_to_hold, _locks: [lock, state_lock] })
+        let fence = Fence::open(&config.data_dir).map_err(file_error("look for a fence in", &config.data_dir))?;
+        Ok(Storage {
+            log: log.store,
+            state,
+            identity,
+            startup_report,
+            fence,
+            open_dir_for_fd_store,
+            _locks: [lock, state_lock],
+        })
     }
 
     /// Verifies the snapshot that is offered to followers, and sets damaged ones aside. Returns `false` if a new one has to be built. Until
@@ -119,7 +132,7 @@ impl Storage {
     pub fn check_snapshots(state: &StateStore, metrics: &StorageMetrics) -> Result<bool, SnapshotError> {
         let offered = state.newest_snapshot().map(|offered| offered.meta.last_log_id);
         let mut is_intact = true;
-        let found = state.snapshots().newest(None, |error| {
+        let found = state.snapshots().newest_intact(None, |error| {
             tracing::error!(message_id = events::SNAPSHOT_DAMAGED, %error, "a damaged snapshot was moved aside; a new one is built");
             metrics.snapshot_damaged.inc();
             is_intact = false;
@@ -127,15 +140,15 @@ impl Storage {
         let position = found.as_ref().map(|found| found.meta.last_log_id);
         // The checksum of the offered snapshot is unknown after a start. A newer file is still being built or installed.
         if let Some(found) = found.filter(|_| position == offered) {
-            state.set_newest(found);
+            state.set_newest_snapshot(found);
         }
         Ok(is_intact && position >= offered)
     }
 
     /// Opens the directory of the state, so that the descriptor can be kept for the next process. Returns `None` if one is kept already.
     /// While the descriptor is open, the file system stays mounted.
-    pub fn dir_to_hold(&self) -> Option<io::Result<OwnedFd>> {
-        self.dir_to_hold.as_ref().map(|dir| File::open(dir).map(OwnedFd::from))
+    pub fn open_dir_for_fd_store(&self) -> Option<io::Result<OwnedFd>> {
+        self.open_dir_for_fd_store.as_ref().map(|dir| File::open(dir).map(OwnedFd::from))
     }
 
     /// Whether nothing was ever written to the log.
@@ -146,19 +159,19 @@ impl Storage {
     /// Moves all data of this node except its configuration aside, so that the node may join again under another id.
     pub fn quarantine(config: &StorageConfig, name: &str) -> Result<PathBuf, OpenError> {
         let aside = config.data_dir.join(name);
-        durable::private_dir(&aside).map_err(failed("make directory", &aside))?;
-        for part in ["raft", "snap", FENCED] {
+        durable::ensure_private_dir(&aside).map_err(file_error("make directory", &aside))?;
+        for part in ["raft", "snap", FENCE_FILE] {
             let from = config.data_dir.join(part);
             if from.exists() {
-                std::fs::rename(&from, aside.join(part)).map_err(failed("move aside", &from))?;
+                std::fs::rename(&from, aside.join(part)).map_err(file_error("move aside", &from))?;
             }
         }
         let state = &config.state_dir;
         if state.exists() {
-            std::fs::remove_dir_all(state).map_err(failed("remove", state))?;
+            std::fs::remove_dir_all(state).map_err(file_error("remove", state))?;
         }
         let synced = durable::sync_dir(&config.data_dir);
-        synced.map_err(|error| failed("sync", &config.data_dir)(io::Error::other(error)))?;
+        synced.map_err(|error| file_error("sync", &config.data_dir)(io::Error::other(error)))?;
         Ok(aside)
     }
 
@@ -171,7 +184,7 @@ impl Storage {
 }
 
 impl StorageConfig {
-    fn log(&self) -> LogConfig {
+    fn log_config(&self) -> LogConfig {
         LogConfig {
             path: self.data_dir.join("raft"),
             prealloc_bytes: self.prezero_bytes,
@@ -181,33 +194,33 @@ impl StorageConfig {
     }
 }
 
-pub(super) fn lock(data_dir: &Path) -> Result<File, OpenError> {
+pub(super) fn lock_data_dir(data_dir: &Path) -> Result<File, OpenError> {
     let path = data_dir.join("LOCK");
     // Other users must not be able to open the file: a process that can open it can also lock it, which would keep this node from starting.
     let opened = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path);
-    let file = opened.map_err(failed("open", &path))?;
-    durable::restrict_mode(&path, 0o600).map_err(failed("restrict", &path))?;
+    let file = opened.map_err(file_error("open", &path))?;
+    durable::restrict_mode(&path, 0o600).map_err(file_error("restrict", &path))?;
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::InUse { path: data_dir.to_owned() }),
-        Err(e) => Err(failed("lock", &path)(e.into())),
+        Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::DataDirInUse { path: data_dir.to_owned() }),
+        Err(e) => Err(file_error("lock", &path)(e.into())),
     }
 }
 
 /// Locks the directory of the state. Nodes with different data directories may have the same one by mistake.
 fn lock_state(dir: &Path) -> Result<File, OpenError> {
-    let opened = File::open(dir).map_err(failed("open", dir))?;
+    let opened = File::open(dir).map_err(file_error("open", dir))?;
     match rustix::fs::flock(&opened, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(opened),
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::StateInUse { path: dir.to_owned() }),
-        Err(error) => Err(failed("lock", dir)(error.into())),
+        Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::StateDirInUse { path: dir.to_owned() }),
+        Err(error) => Err(file_error("lock", dir)(error.into())),
     }
 }
 
 fn describe_distrust(why: &DistrustReason) -> String {
     match why {
         DistrustReason::Absent => "no usable state exists".to_owned(),
-        DistrustReason::Unclean => {
+        DistrustReason::UncleanShutdown => {
             "the host stopped, the file system was mounted again, or the files were copied, without a clean \
                               shutdown"
                 .to_owned()
@@ -217,7 +230,7 @@ fn describe_distrust(why: &DistrustReason) -> String {
 }
 
 /// Returns a damage error if the position of the state in the log cannot be read. Without the position the state is useless.
-fn check_readable(generation: Generation) -> Result<Generation, DistrustReason> {
+fn check_readable(generation: StateGeneration) -> Result<StateGeneration, DistrustReason> {
     match generation.store().view().and_then(|view| position_of(&view)) {
         Err(error) if is_damage(&error) => Err(DistrustReason::Damaged(chain(&error))),
         // Any other error is returned by a later step of the start, which reads the state again.
@@ -230,7 +243,7 @@ fn peek_snapshot(snapshots: &SnapshotDir) -> Result<Option<VerifiedSnapshot>, Op
     for path in list {
         // Only the header and the trailer are read here; `check_snapshots` verifies the content in the background. A follower that needs
         // the snapshot earlier receives it a little later.
-        match snapshot::peek(&path) {
+        match snapshot::read_unverified(&path) {
             Ok(found) => return Ok(Some(found)),
             Err(error) => tracing::warn!(%error, "a snapshot was skipped"),
         }
@@ -240,10 +253,10 @@ fn peek_snapshot(snapshots: &SnapshotDir) -> Result<Option<VerifiedSnapshot>, Op
 
 fn verified_snapshot(
     snapshots: &SnapshotDir,
-    report: &mut Report,
+    report: &mut StartupReport,
     metrics: &StorageMetrics,
 ) -> Result<Option<VerifiedSnapshot>, OpenError> {
-    let newest = snapshots.newest(Some(metrics), |error| {
+    let newest = snapshots.newest_intact(Some(metrics), |error| {
         let message_id = events::SNAPSHOT_DAMAGED;
         tracing::error!(message_id, %error, "a damaged snapshot was moved aside; the previous one is used");
         metrics.snapshot_damaged.inc();
@@ -254,32 +267,32 @@ fn verified_snapshot(
 
 fn check_no_gap(
     config: &StorageConfig,
-    purged: &Option<LogId>,
+    purged_index: &Option<LogId>,
     newest: Option<&VerifiedSnapshot>,
 ) -> Result<(), OpenError> {
-    let purged = purged.map_or(0, |id| id.index);
-    let snapshot = newest.and_then(|v| v.meta.last_log_id).map_or(0, |id| id.index);
-    if purged > snapshot {
-        return Err(OpenError::Gap { path: config.data_dir.clone(), purged, snapshot });
+    let purged_index = purged_index.map_or(0, |id| id.index);
+    let snapshot_index = newest.and_then(|v| v.meta.last_log_id).map_or(0, |id| id.index);
+    if purged_index > snapshot_index {
+        return Err(OpenError::GapAfterSnapshot { path: config.data_dir.clone(), purged_index, snapshot_index });
     }
     Ok(())
 }
 
 /// Saves entries that only the unsynced state holds in a snapshot. A leader may apply entries that a quorum of others holds before its own
 /// disk does. After a crash the state is then ahead of the log, and openraft lets the log begin after it.
-fn snapshot_unlogged(state: &StateStore, last: Option<LogId>) -> Result<(), OpenError> {
-    let (applied, membership) = state.position().map_err(|source| OpenError::Position { source })?;
+fn snapshot_if_ahead_of_log(state: &StateStore, last: Option<LogId>) -> Result<(), OpenError> {
+    let (applied, membership) = state.applied_position().map_err(|source| OpenError::ReadAppliedPosition { source })?;
     let covered = last.max(state.newest_snapshot().and_then(|v| v.meta.last_log_id));
     if applied <= covered {
         return Ok(());
     }
-    let view = state.view().map_err(|source| OpenError::Position { source })?;
+    let view = state.view().map_err(|source| OpenError::ReadAppliedPosition { source })?;
     let meta = SnapshotMeta { last_log_id: applied, last_membership: membership };
     let written = state.snapshots().write(&meta, &view).map_err(|source| OpenError::Snapshots { source })?;
     tracing::info!(
         index = applied.map(|id| id.index),
         "the state contains more entries than the log: saved it in a snapshot"
     );
-    state.set_newest(written);
+    state.set_newest_snapshot(written);
     Ok(())
 }

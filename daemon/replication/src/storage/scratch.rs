@@ -18,12 +18,12 @@ pub enum ScratchError {
         source: io::Error,
     },
     #[error("open a scratch state")]
-    Env {
+    OpenEnv {
         #[source]
         source: EnvError,
     },
     #[error("open the tables of a scratch state")]
-    Tables {
+    OpenTables {
         #[source]
         source: StateError,
     },
@@ -31,21 +31,21 @@ pub enum ScratchError {
 
 /// An empty state in a directory of its own, which is removed when this value is dropped.
 #[derive(Debug)]
-pub struct Scratch {
+pub struct ScratchState {
     store: Option<Store>,
     path: PathBuf,
 }
 
-impl Scratch {
+impl ScratchState {
     /// Creates the state below `dir`, which must exist.
-    pub fn create(dir: &Path) -> Result<Scratch, ScratchError> {
+    pub fn create(dir: &Path) -> Result<ScratchState, ScratchError> {
         let path = dir.join(format!("konsul-scratch-{}", uuid::Uuid::new_v4()));
         std::fs::create_dir(&path).map_err(|source| ScratchError::MakeDir { path: path.clone(), source })?;
         // From here on the directory is removed even if a later step fails.
-        let mut scratch = Scratch { store: None, path };
-        let options = EnvOptions { map_bytes_max: MAP_BYTES_MAX, readers_max: 16, durable: false };
-        let env = env::open(&scratch.path, &options).map_err(|source| ScratchError::Env { source })?;
-        scratch.store = Some(Store::open(env).map_err(|source| ScratchError::Tables { source })?);
+        let mut scratch = ScratchState { store: None, path };
+        let options = EnvOptions { map_bytes_max: MAP_BYTES_MAX, readers_max: 16, syncs_each_commit: false };
+        let env = env::open(&scratch.path, &options).map_err(|source| ScratchError::OpenEnv { source })?;
+        scratch.store = Some(Store::open(env).map_err(|source| ScratchError::OpenTables { source })?);
         Ok(scratch)
     }
 
@@ -55,7 +55,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchState {
     fn drop(&mut self) {
         self.store = None;
         if let Err(error) = std::fs::remove_dir_all(&self.path) {

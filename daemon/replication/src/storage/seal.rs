@@ -8,17 +8,17 @@ use std::path::Path;
 
 /// The evidence that the last process has left of the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Seal {
+pub(super) enum StateChecksum {
     /// The state was in use. Each commit has stored the checksum of its records.
-    Records,
+    OfRecords,
     /// The state was closed, and its file had this CRC-32C. That also covers LMDB's list of free pages, which no scan of records reads,
     /// and it is compared before LMDB follows any pointer in the file.
-    File(u32),
+    OfClosedFile(u32),
 }
 
-impl Seal {
+impl StateChecksum {
     /// Reads the whole file. `metrics` shows the progress.
-    pub(super) fn of_file(path: &Path, metrics: Option<&StorageMetrics>) -> io::Result<Seal> {
+    pub(super) fn of_file(path: &Path, metrics: Option<&StorageMetrics>) -> io::Result<StateChecksum> {
         let mut file = File::open(path)?;
         let bytes = file.metadata()?.len();
         let mut progress = metrics.map(|metrics| metrics.begin_recovery(bytes));
@@ -27,7 +27,7 @@ impl Seal {
         loop {
             let read = file.read(&mut buffer)?;
             if read == 0 {
-                return Ok(Seal::File(crc));
+                return Ok(StateChecksum::OfClosedFile(crc));
             }
             crc = crc32c::crc32c_append(crc, &buffer[..read]);
             progress.iter_mut().for_each(|progress| progress.advance(to_u64(read)));
@@ -35,15 +35,15 @@ impl Seal {
     }
 
     /// Returns the form that the `TRUST` file holds.
-    pub(super) fn text(self) -> String {
+    pub(super) fn to_trust_text(self) -> String {
         match self {
-            Seal::Records => "records".to_owned(),
-            Seal::File(crc) => format!("{crc:08x}"),
+            StateChecksum::OfRecords => "records".to_owned(),
+            StateChecksum::OfClosedFile(crc) => format!("{crc:08x}"),
         }
     }
 
     /// Parses that form. Every state has the checksum of its records, so an unknown form means that one.
-    pub(super) fn parse(text: &str) -> Seal {
-        u32::from_str_radix(text, 16).map_or(Seal::Records, Seal::File)
+    pub(super) fn parse(text: &str) -> StateChecksum {
+        u32::from_str_radix(text, 16).map_or(StateChecksum::OfRecords, StateChecksum::OfClosedFile)
     }
 }

@@ -23,11 +23,11 @@ const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The expiry times of all sessions. Only a leader keeps them.
 #[derive(Debug)]
-pub struct SessionTimes {
+pub struct SessionExpiryTracker {
     clock: Clock,
     /// Read by the apply thread without the lock.
     is_tracking: AtomicBool,
-    tracked: Mutex<Option<TermSessions>>,
+    lock_term_sessions: Mutex<Option<TermSessions>>,
 }
 
 /// The data that a leader keeps.
@@ -35,31 +35,40 @@ pub struct SessionTimes {
 struct TermSessions {
     term: u64,
     /// Whether every session that existed at the beginning of the term is in the queue.
-    is_complete: bool,
+    has_all_sessions: bool,
     queue: SessionQueue,
     metrics: SessionMetrics,
 }
 
-impl SessionTimes {
-    pub(super) fn start() -> SessionTimes {
-        SessionTimes { clock: Clock::start(), is_tracking: AtomicBool::new(false), tracked: Mutex::new(None) }
+impl SessionExpiryTracker {
+    pub(super) fn start() -> SessionExpiryTracker {
+        SessionExpiryTracker {
+            clock: Clock::start(),
+            is_tracking: AtomicBool::new(false),
+            lock_term_sessions: Mutex::new(None),
+        }
     }
 
     /// Starts or resumes the expiry times when this node leads and a majority answers it. In the same term, the times continue where they
     /// stopped.
-    pub fn begin(
+    pub fn track_term(
         &self,
         term: u64,
         metrics: &SessionMetrics,
         view: impl FnOnce() -> Result<View, StateError>,
     ) -> Result<(), StateError> {
         let now = self.clock.now();
-        if let Some(kept) = self.tracked().as_mut().filter(|kept| kept.term == term && kept.is_complete) {
+        if let Some(kept) = self.lock_term_sessions().as_mut().filter(|kept| kept.term == term && kept.has_all_sessions)
+        {
             kept.queue.resume(now);
             return Ok(());
         }
-        *self.tracked() =
-            Some(TermSessions { term, is_complete: false, queue: SessionQueue::default(), metrics: metrics.clone() });
+        *self.lock_term_sessions() = Some(TermSessions {
+            term,
+            has_all_sessions: false,
+            queue: SessionQueue::default(),
+            metrics: metrics.clone(),
+        });
         // From here on the apply thread reports created and ended sessions. The view contains what it applied before.
         self.is_tracking.store(true, Ordering::SeqCst);
         let view = view()?;
@@ -68,35 +77,35 @@ impl SessionTimes {
             let session = session?.value;
             found.push((session.id, session.ttl_ms));
         }
-        if let Some(kept) = self.tracked().as_mut().filter(|kept| kept.term == term) {
+        if let Some(kept) = self.lock_term_sessions().as_mut().filter(|kept| kept.term == term) {
             let now = self.clock.now();
             found.into_iter().for_each(|(id, ttl_ms)| kept.queue.add(id, ttl_ms, now));
-            kept.is_complete = true;
+            kept.has_all_sessions = true;
         }
         Ok(())
     }
 
     /// Stops the time when a majority no longer answers this node, because clients cannot renew sessions then.
-    pub fn stop(&self) {
+    pub fn pause(&self) {
         let now = self.clock.now();
-        if let Some(kept) = self.tracked().as_mut() {
+        if let Some(kept) = self.lock_term_sessions().as_mut() {
             kept.queue.stop(now);
         }
     }
 
     /// Discards the times, because this node follows another leader.
-    pub fn forget(&self) {
+    pub fn clear(&self) {
         self.is_tracking.store(false, Ordering::SeqCst);
-        *self.tracked() = None;
+        *self.lock_term_sessions() = None;
     }
 
     /// Adds and removes sessions. Only the apply thread calls this.
-    pub(super) fn changed(&self, changes: &[SessionChange]) {
+    pub(super) fn apply_changes(&self, changes: &[SessionChange]) {
         if changes.is_empty() || !self.is_tracking.load(Ordering::SeqCst) {
             return;
         }
         let now = self.clock.now();
-        let mut kept = self.tracked();
+        let mut kept = self.lock_term_sessions();
         let Some(kept) = kept.as_mut() else { return };
         for change in changes {
             match *change {
@@ -104,7 +113,7 @@ impl SessionTimes {
                 SessionChange::Ended { id, why } => {
                     kept.queue.remove(id);
                     if !kept.queue.is_stopped() {
-                        kept.metrics.ended(why);
+                        kept.metrics.count_session_end(why);
                     }
                 }
             }
@@ -114,50 +123,50 @@ impl SessionTimes {
     /// Restarts the time of a session. Returns whether a session with this id and a TTL exists, or `None` if this node does not know.
     pub fn renew(&self, id: SessionId) -> Option<bool> {
         let now = self.clock.now();
-        let mut kept = self.tracked();
-        let kept = kept.as_mut().filter(|kept| kept.is_complete && !kept.queue.is_stopped())?;
+        let mut kept = self.lock_term_sessions();
+        let kept = kept.as_mut().filter(|kept| kept.has_all_sessions && !kept.queue.is_stopped())?;
         Some(kept.queue.renew(id, now))
     }
 
     /// Returns the remaining time of each of these sessions if it is not renewed. An inner `None` means that the session has no TTL or has
     /// ended.
-    pub fn remaining(&self, ids: &[SessionId]) -> Option<Vec<Option<Duration>>> {
+    pub fn remaining_ttls(&self, ids: &[SessionId]) -> Option<Vec<Option<Duration>>> {
         let now = self.clock.now();
-        let kept = self.tracked();
-        let kept = kept.as_ref().filter(|kept| kept.is_complete)?;
+        let kept = self.lock_term_sessions();
+        let kept = kept.as_ref().filter(|kept| kept.has_all_sessions)?;
         Some(ids.iter().map(|id| kept.queue.remaining(*id, now)).collect())
     }
 
     /// Returns up to `sessions_max` expired sessions. From then on they cannot be renewed.
     pub fn take_expired(&self, sessions_max: usize) -> Vec<SessionId> {
         let now = self.clock.now();
-        let mut kept = self.tracked();
-        let kept = kept.as_mut().filter(|kept| kept.is_complete && !kept.queue.is_stopped());
+        let mut kept = self.lock_term_sessions();
+        let kept = kept.as_mut().filter(|kept| kept.has_all_sessions && !kept.queue.is_stopped());
         kept.map(|kept| kept.queue.take_expired(now, sessions_max)).unwrap_or_default()
     }
 
     /// Removes sessions that have ended or did not exist.
-    pub fn ended(&self, ids: &[SessionId]) {
-        if let Some(kept) = self.tracked().as_mut() {
+    pub fn remove_ended(&self, ids: &[SessionId]) {
+        if let Some(kept) = self.lock_term_sessions().as_mut() {
             ids.iter().for_each(|id| kept.queue.remove(*id));
         }
     }
 
     /// Returns the time until the next session may expire, or `None` if there is none.
-    pub fn until_next(&self) -> Option<Duration> {
+    pub fn time_to_next_expiry(&self) -> Option<Duration> {
         let now = self.clock.now();
-        self.tracked().as_ref().and_then(|kept| kept.queue.until_next(now))
+        self.lock_term_sessions().as_ref().and_then(|kept| kept.queue.time_to_next_expiry(now))
     }
 
     /// Excludes a period in which this process was paused and answered no client.
     pub fn exclude_pause(&self, time: Duration) {
-        if let Some(kept) = self.tracked().as_mut() {
+        if let Some(kept) = self.lock_term_sessions().as_mut() {
             kept.queue.paused_time += time;
         }
     }
 
-    fn tracked(&self) -> MutexGuard<'_, Option<TermSessions>> {
-        lock(&self.tracked)
+    fn lock_term_sessions(&self) -> MutexGuard<'_, Option<TermSessions>> {
+        lock(&self.lock_term_sessions)
     }
 }
 
@@ -165,40 +174,40 @@ impl SessionTimes {
 #[derive(Debug, Default)]
 pub struct SessionQueue {
     expiries: HashMap<SessionId, Expiry>,
-    order: BTreeSet<(Timestamp, SessionId)>,
+    by_expiry: BTreeSet<(Timestamp, SessionId)>,
     /// The total time that does not count.
     paused_time: Duration,
     /// The time at which the clock of the queue was stopped, if it is.
-    stopped: Option<Timestamp>,
+    stopped_at: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Expiry {
     /// The duration of the session without a renewal.
     lifetime: Duration,
-    end: Timestamp,
+    expires_at: Timestamp,
     /// The session's position in the order, which is never after its end.
     sort_key: Timestamp,
     /// Whether the end of the session was proposed.
-    is_ending: bool,
+    is_end_proposed: bool,
 }
 
 impl SessionQueue {
     /// Returns `now` without the time that does not count.
     fn effective_time(&self, now: Timestamp) -> Timestamp {
-        Timestamp::from_start(self.stopped.unwrap_or(now).elapsed().saturating_sub(self.paused_time))
+        Timestamp::from_start(self.stopped_at.unwrap_or(now).since_clock_start().saturating_sub(self.paused_time))
     }
 
     fn is_stopped(&self) -> bool {
-        self.stopped.is_some()
+        self.stopped_at.is_some()
     }
 
     fn stop(&mut self, now: Timestamp) {
-        self.stopped.get_or_insert(now);
+        self.stopped_at.get_or_insert(now);
     }
 
     fn resume(&mut self, now: Timestamp) {
-        if let Some(stopped) = self.stopped.take() {
+        if let Some(stopped) = self.stopped_at.take() {
             self.paused_time += now.since(stopped);
         }
     }
@@ -209,28 +218,28 @@ impl SessionQueue {
             return;
         }
         let lifetime = Duration::from_millis(ttl_ms.saturating_mul(2));
-        let end = self.effective_time(now).plus(lifetime);
-        self.expiries.insert(id, Expiry { lifetime, end, sort_key: end, is_ending: false });
-        self.order.insert((end, id));
+        let expires_at = self.effective_time(now).plus(lifetime);
+        self.expiries.insert(id, Expiry { lifetime, expires_at, sort_key: expires_at, is_end_proposed: false });
+        self.by_expiry.insert((expires_at, id));
     }
 
     /// Removes a session that has ended.
     pub fn remove(&mut self, id: SessionId) {
         if let Some(limit) = self.expiries.remove(&id) {
-            self.order.remove(&(limit.sort_key, id));
+            self.by_expiry.remove(&(limit.sort_key, id));
         }
     }
 
     /// Restarts the time of a session. Returns whether the session exists and can still be renewed.
     pub fn renew(&mut self, id: SessionId, now: Timestamp) -> bool {
         let now = self.effective_time(now);
-        let Some(limit) = self.expiries.get_mut(&id).filter(|limit| !limit.is_ending) else { return false };
-        limit.end = limit.end.max(now.plus(limit.lifetime));
+        let Some(limit) = self.expiries.get_mut(&id).filter(|limit| !limit.is_end_proposed) else { return false };
+        limit.expires_at = limit.expires_at.max(now.plus(limit.lifetime));
         true
     }
 
     fn remaining(&self, id: SessionId, now: Timestamp) -> Option<Duration> {
-        self.expiries.get(&id).map(|limit| limit.end.since(self.effective_time(now)))
+        self.expiries.get(&id).map(|limit| limit.expires_at.since(self.effective_time(now)))
     }
 
     /// Returns up to `sessions_max` expired sessions. From then on they cannot be renewed.
@@ -238,24 +247,24 @@ impl SessionQueue {
         let now = self.effective_time(now);
         let mut expired = Vec::new();
         while expired.len() < sessions_max
-            && let Some((place, id)) = self.order.first().copied().filter(|(place, _)| *place <= now)
+            && let Some((place, id)) = self.by_expiry.first().copied().filter(|(place, _)| *place <= now)
         {
-            self.order.remove(&(place, id));
+            self.by_expiry.remove(&(place, id));
             let Some(limit) = self.expiries.get_mut(&id) else { continue };
-            if limit.end <= now {
-                limit.is_ending = true;
+            if limit.expires_at <= now {
+                limit.is_end_proposed = true;
                 limit.sort_key = now.plus(EXPIRY_RETRY_INTERVAL);
                 expired.push(id);
             } else {
-                limit.sort_key = limit.end;
+                limit.sort_key = limit.expires_at;
             }
-            self.order.insert((limit.sort_key, id));
+            self.by_expiry.insert((limit.sort_key, id));
         }
         expired
     }
 
-    fn until_next(&self, now: Timestamp) -> Option<Duration> {
-        self.order.first().map(|(place, _)| place.since(self.effective_time(now)))
+    fn time_to_next_expiry(&self, now: Timestamp) -> Option<Duration> {
+        self.by_expiry.first().map(|(place, _)| place.since(self.effective_time(now)))
     }
 }
 
@@ -263,55 +272,55 @@ impl SessionQueue {
 mod tests {
     use super::*;
 
-    const A: SessionId = [0xa; 16];
-    const B: SessionId = [0xb; 16];
+    const SESSION_A: SessionId = [0xa; 16];
+    const SESSION_B: SessionId = [0xb; 16];
 
-    fn at(seconds: u64) -> Timestamp {
+    fn at_second(seconds: u64) -> Timestamp {
         Timestamp::from_start(Duration::from_secs(seconds))
     }
 
     /// Returns a queue in which A lasts until 20 s and B until 40 s.
     fn queue() -> SessionQueue {
         let mut queue = SessionQueue::default();
-        queue.add(A, 10_000, at(0));
-        queue.add(B, 20_000, at(0));
-        queue.add([0xc; 16], 0, at(0));
+        queue.add(SESSION_A, 10_000, at_second(0));
+        queue.add(SESSION_B, 20_000, at_second(0));
+        queue.add([0xc; 16], 0, at_second(0));
         queue
     }
 
     #[test]
     fn a_session_ends_at_twice_its_ttl_after_its_last_renewal() {
         let mut queue = queue();
-        assert!(queue.take_expired(at(19), 9).is_empty());
-        assert!(queue.renew(A, at(19)), "it can be renewed until it ends");
-        assert!(queue.take_expired(at(38), 9).is_empty());
-        assert_eq!(queue.until_next(at(38)), Some(Duration::from_secs(1)));
-        assert_eq!(queue.take_expired(at(39), 9), [A]);
-        assert_eq!(queue.take_expired(at(40), 9), [B]);
+        assert!(queue.take_expired(at_second(19), 9).is_empty());
+        assert!(queue.renew(SESSION_A, at_second(19)), "it can be renewed until it ends");
+        assert!(queue.take_expired(at_second(38), 9).is_empty());
+        assert_eq!(queue.time_to_next_expiry(at_second(38)), Some(Duration::from_secs(1)));
+        assert_eq!(queue.take_expired(at_second(39), 9), [SESSION_A]);
+        assert_eq!(queue.take_expired(at_second(40), 9), [SESSION_B]);
     }
 
     #[test]
     fn a_session_whose_end_was_proposed_is_not_renewed_and_is_proposed_again_until_it_is_gone() {
         let mut queue = queue();
-        assert_eq!(queue.take_expired(at(20), 9), [A]);
-        assert!(!queue.renew(A, at(20)));
-        assert!(queue.take_expired(at(24), 9).is_empty());
-        assert_eq!(queue.take_expired(at(25), 9), [A]);
-        queue.remove(A);
-        assert!(queue.take_expired(at(39), 9).is_empty());
-        assert_eq!((queue.expiries.len(), queue.order.len()), (1, 1));
+        assert_eq!(queue.take_expired(at_second(20), 9), [SESSION_A]);
+        assert!(!queue.renew(SESSION_A, at_second(20)));
+        assert!(queue.take_expired(at_second(24), 9).is_empty());
+        assert_eq!(queue.take_expired(at_second(25), 9), [SESSION_A]);
+        queue.remove(SESSION_A);
+        assert!(queue.take_expired(at_second(39), 9).is_empty());
+        assert_eq!((queue.expiries.len(), queue.by_expiry.len()), (1, 1));
     }
 
     #[test]
     fn time_without_a_chance_to_renew_does_not_count() {
         let mut queue = queue();
-        queue.stop(at(15));
-        queue.stop(at(16));
-        assert_eq!(queue.remaining(A, at(100)), Some(Duration::from_secs(5)));
-        queue.resume(at(115));
+        queue.stop(at_second(15));
+        queue.stop(at_second(16));
+        assert_eq!(queue.remaining(SESSION_A, at_second(100)), Some(Duration::from_secs(5)));
+        queue.resume(at_second(115));
         queue.paused_time += Duration::from_secs(10);
-        assert!(queue.take_expired(at(129), 9).is_empty());
-        assert_eq!(queue.take_expired(at(130), 9), [A]);
+        assert!(queue.take_expired(at_second(129), 9).is_empty());
+        assert_eq!(queue.take_expired(at_second(130), 9), [SESSION_A]);
     }
 
     #[test]
@@ -323,19 +332,19 @@ mod tests {
             id
         };
         const SESSIONS: u32 = 250_000;
-        (0..SESSIONS).for_each(|n| queue.add(id(n), 10_000, at(0)));
+        (0..SESSIONS).for_each(|n| queue.add(id(n), 10_000, at_second(0)));
         for round in 1..=4 {
-            assert!((0..SESSIONS).all(|n| queue.renew(id(n), at(round * 10))));
-            assert!(queue.take_expired(at(round * 10), usize::MAX).is_empty());
-            assert_eq!(queue.order.len(), queue.expiries.len(), "one place each");
+            assert!((0..SESSIONS).all(|n| queue.renew(id(n), at_second(round * 10))));
+            assert!(queue.take_expired(at_second(round * 10), usize::MAX).is_empty());
+            assert_eq!(queue.by_expiry.len(), queue.expiries.len(), "one place each");
         }
         let mut ended = 0;
-        while let batch = queue.take_expired(at(60), 512)
+        while let batch = queue.take_expired(at_second(60), 512)
             && !batch.is_empty()
         {
             ended += batch.len();
             batch.into_iter().for_each(|id| queue.remove(id));
         }
-        assert_eq!((ended, queue.expiries.len(), queue.order.len()), (usize::try_from(SESSIONS).unwrap(), 0, 0));
+        assert_eq!((ended, queue.expiries.len(), queue.by_expiry.len()), (usize::try_from(SESSIONS).unwrap(), 0, 0));
     }
 }

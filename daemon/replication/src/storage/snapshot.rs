@@ -8,7 +8,7 @@
 
 use super::codec;
 use super::full_disk::{is_full, is_read_only};
-use super::records::{Hashing, RecordReader, RecordWriter};
+use super::records::{HashingWriter, RecordReader, RecordWriter};
 use super::snapshot_file::SnapshotFile;
 use crate::durable;
 use crate::metrics::{RecoveryProgress, StorageMetrics};
@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 const MAGIC: &[u8; 8] = b"KNSLSNAP";
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 const END_MAGIC: &[u8; 8] = b"KNSLSEND";
 const TRAILER_BYTES: u64 = 8 + 8 + 32;
 const ZSTD_LEVEL: i32 = 1;
@@ -37,7 +37,7 @@ const RETAINED_SNAPSHOTS: usize = 2;
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     #[error("{op} {path}")]
-    File {
+    FileIo {
         op: &'static str,
         path: PathBuf,
         #[source]
@@ -52,12 +52,12 @@ pub enum SnapshotError {
         source: DecodeError,
     },
     #[error("read the state for a snapshot")]
-    Read {
+    ReadState {
         #[source]
         source: StateError,
     },
     #[error("load snapshot {path} into the state")]
-    Load {
+    LoadIntoState {
         path: PathBuf,
         #[source]
         source: StateError,
@@ -66,14 +66,14 @@ pub enum SnapshotError {
 
 impl SnapshotError {
     /// Whether the disk was full or read-only.
-    pub fn is_full(&self) -> bool {
-        matches!(self, SnapshotError::File { .. }) && (is_full(self) || is_read_only(self))
+    pub fn is_disk_unwritable(&self) -> bool {
+        matches!(self, SnapshotError::FileIo { .. }) && (is_full(self) || is_read_only(self))
     }
 }
 
 impl From<StateError> for SnapshotError {
     fn from(source: StateError) -> Self {
-        SnapshotError::Read { source }
+        SnapshotError::ReadState { source }
     }
 }
 
@@ -82,7 +82,7 @@ impl From<StateError> for SnapshotError {
 pub struct VerifiedSnapshot {
     pub meta: SnapshotMeta,
     pub file: SnapshotFile,
-    pub records: u64,
+    pub record_count: u64,
 }
 
 /// The directory of snapshots.
@@ -93,9 +93,9 @@ pub struct SnapshotDir {
     blocked_reason: Arc<Mutex<Option<String>>>,
 }
 
-fn failed(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SnapshotError {
+fn file_error(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SnapshotError {
     let path = path.to_owned();
-    move |source| SnapshotError::File { op, path, source }
+    move |source| SnapshotError::FileIo { op, path, source }
 }
 
 /// Reads from a file and reports the progress.
@@ -115,18 +115,18 @@ impl<R: Read> Read for ProgressReader<R> {
 impl SnapshotDir {
     /// Opens the directory, or creates it, and removes the remains of interrupted writes.
     pub fn open(path: PathBuf) -> Result<SnapshotDir, SnapshotError> {
-        durable::private_dir(&path).map_err(failed("make directory", &path))?;
-        for entry in fs::read_dir(&path).map_err(failed("list", &path))? {
-            let entry = entry.map_err(failed("list", &path))?.path();
+        durable::ensure_private_dir(&path).map_err(file_error("make directory", &path))?;
+        for entry in fs::read_dir(&path).map_err(file_error("list", &path))? {
+            let entry = entry.map_err(file_error("list", &path))?.path();
             if entry.extension().is_some_and(|e| e == "tmp") {
-                fs::remove_file(&entry).map_err(failed("remove", &entry))?;
+                fs::remove_file(&entry).map_err(file_error("remove", &entry))?;
             }
         }
-        Ok(SnapshotDir::at(path))
+        Ok(SnapshotDir::read_only(path))
     }
 
     /// Returns the directory for reading only: nothing is removed.
-    pub(super) fn at(path: PathBuf) -> SnapshotDir {
+    pub(super) fn read_only(path: PathBuf) -> SnapshotDir {
         SnapshotDir { path, blocked_reason: Arc::default() }
     }
 
@@ -155,8 +155,8 @@ impl SnapshotDir {
     /// Returns the paths of the complete snapshots, newest first.
     pub fn list(&self) -> Result<Vec<PathBuf>, SnapshotError> {
         let mut found = Vec::new();
-        for entry in fs::read_dir(&self.path).map_err(failed("list", &self.path))? {
-            let path = entry.map_err(failed("list", &self.path))?.path();
+        for entry in fs::read_dir(&self.path).map_err(file_error("list", &self.path))? {
+            let path = entry.map_err(file_error("list", &self.path))?.path();
             if path.extension().is_some_and(|e| e == "snap") {
                 found.push(path);
             }
@@ -167,7 +167,7 @@ impl SnapshotDir {
     }
 
     /// Returns the newest undamaged snapshot. Damaged ones are renamed, and their errors are passed to `damaged`. `metrics` shows the progress.
-    pub fn newest(
+    pub fn newest_intact(
         &self,
         metrics: Option<&StorageMetrics>,
         mut damaged: impl FnMut(&SnapshotError),
@@ -177,7 +177,7 @@ impl SnapshotDir {
                 Ok(verified) => return Ok(Some(verified)),
                 Err(error @ (SnapshotError::Damaged { .. } | SnapshotError::Decode { .. })) => {
                     damaged(&error);
-                    self.set_aside(&path)?;
+                    self.quarantine(&path)?;
                 }
                 Err(error) => return Err(error),
             }
@@ -186,10 +186,10 @@ impl SnapshotDir {
     }
 
     /// Renames a damaged snapshot so that it is not used again but can be examined.
-    pub fn set_aside(&self, path: &Path) -> Result<(), SnapshotError> {
+    pub fn quarantine(&self, path: &Path) -> Result<(), SnapshotError> {
         let mut aside = path.as_os_str().to_owned();
         aside.push(".damaged");
-        fs::rename(path, &aside).map_err(failed("set aside", path))?;
+        fs::rename(path, &aside).map_err(file_error("set aside", path))?;
         self.sync()
     }
 
@@ -199,7 +199,7 @@ impl SnapshotDir {
     }
 
     /// Writes the first snapshot of a log that begins at an index which the lost cluster cannot have reached.
-    pub fn write_first(&self, meta: &SnapshotMeta, view: &View) -> Result<VerifiedSnapshot, SnapshotError> {
+    pub fn write_for_bootstrap(&self, meta: &SnapshotMeta, view: &View) -> Result<VerifiedSnapshot, SnapshotError> {
         self.publish_written(meta, self.write_temporary(meta, view, NextIndex::Jump)?)
     }
 
@@ -216,7 +216,7 @@ impl SnapshotDir {
     }
 
     /// Writes a snapshot that ends after `view`, at the index where the log continues. It can be installed like a received one.
-    pub fn write_for_jump(&self, meta: &SnapshotMeta, view: &View) -> Result<VerifiedSnapshot, SnapshotError> {
+    pub fn write_for_index_jump(&self, meta: &SnapshotMeta, view: &View) -> Result<VerifiedSnapshot, SnapshotError> {
         self.write_temporary(meta, view, NextIndex::Jump)
     }
 
@@ -228,10 +228,10 @@ impl SnapshotDir {
     ) -> Result<VerifiedSnapshot, SnapshotError> {
         let path = self.final_path(meta).with_extension("tmp");
         match write_file(&path, meta, view, log) {
-            Ok((records, sha256, len)) => Ok(VerifiedSnapshot {
+            Ok((record_count, sha256, len)) => Ok(VerifiedSnapshot {
                 meta: meta.clone(),
-                file: SnapshotFile { path, len, sha256, continues: None },
-                records,
+                file: SnapshotFile { path, len, sha256, index_jump_from: None },
+                record_count,
             }),
             Err(error) => {
                 // An incomplete snapshot must not occupy the disk that it did not fit.
@@ -242,7 +242,7 @@ impl SnapshotDir {
     }
 
     /// Moves a received and verified file to its final name.
-    pub fn adopt(&self, verified: &VerifiedSnapshot) -> Result<SnapshotFile, SnapshotError> {
+    pub fn publish_received(&self, verified: &VerifiedSnapshot) -> Result<SnapshotFile, SnapshotError> {
         let path = self.final_path(&verified.meta);
         if path != verified.file.path {
             self.publish(&verified.file.path, &path)?;
@@ -251,21 +251,21 @@ impl SnapshotDir {
     }
 
     /// Removes all but the newest snapshots.
-    pub fn retain(&self) -> Result<(), SnapshotError> {
-        self.keep(RETAINED_SNAPSHOTS)
+    pub fn prune(&self) -> Result<(), SnapshotError> {
+        self.prune_to_count(RETAINED_SNAPSHOTS)
     }
 
     /// Removes all but the newest snapshot, for a disk that is short of space. That snapshot and the log after it are enough to rebuild the
     /// state.
     pub fn retain_newest(&self) -> Result<(), SnapshotError> {
-        self.keep(1)
+        self.prune_to_count(1)
     }
 
-    fn keep(&self, newest: usize) -> Result<(), SnapshotError> {
+    fn prune_to_count(&self, newest: usize) -> Result<(), SnapshotError> {
         let all = self.list()?;
         let old = all.get(newest..).unwrap_or_default();
         for path in old {
-            fs::remove_file(path).map_err(failed("remove", path))?;
+            fs::remove_file(path).map_err(file_error("remove", path))?;
         }
         if old.is_empty() { Ok(()) } else { self.sync() }
     }
@@ -276,12 +276,12 @@ impl SnapshotDir {
     }
 
     fn publish(&self, tmp: &Path, path: &Path) -> Result<(), SnapshotError> {
-        fs::rename(tmp, path).map_err(failed("rename", tmp))?;
+        fs::rename(tmp, path).map_err(file_error("rename", tmp))?;
         self.sync()
     }
 
     fn sync(&self) -> Result<(), SnapshotError> {
-        durable::sync_dir(&self.path).map_err(|error| failed("sync", &self.path)(io::Error::other(error)))
+        durable::sync_dir(&self.path).map_err(|error| file_error("sync", &self.path)(io::Error::other(error)))
     }
 }
 
@@ -290,7 +290,7 @@ impl SnapshotDir {
 enum NextIndex {
     /// The next index.
     Consecutive,
-    /// A much higher index: see [`View::records_continued`].
+    /// A much higher index: see [`View::records_after_index_jump`].
     Jump,
 }
 
@@ -303,44 +303,46 @@ fn write_file(
     // The file contains every key, so only its owner may read it. It is synced here, and renamed when it is complete.
     let mut how = OpenOptions::new();
     how.write(true).create(true).truncate(true).mode(0o600);
-    let file = how.open(tmp).map_err(failed("create", tmp))?;
-    let mut out = Hashing::new(BufWriter::with_capacity(1 << 20, file));
+    let file = how.open(tmp).map_err(file_error("create", tmp))?;
+    let mut out = HashingWriter::new(BufWriter::with_capacity(1 << 20, file));
     let mut head = Writer::new();
     codec::put_snapshot_meta(&mut head, meta);
     let head = head.into_vec();
     let len = u32::try_from(head.len()).expect("a membership is small");
-    [&MAGIC[..], &[VERSION], &len.to_le_bytes(), &head]
+    [&MAGIC[..], &[FORMAT_VERSION], &len.to_le_bytes(), &head]
         .into_iter()
         .try_for_each(|part| out.write_all(part))
-        .map_err(failed("write", tmp))?;
+        .map_err(file_error("write", tmp))?;
 
-    let mut stream = zstd::Encoder::new(&mut out, ZSTD_LEVEL).map_err(failed("compress", tmp))?;
+    let mut stream = zstd::Encoder::new(&mut out, ZSTD_LEVEL).map_err(file_error("compress", tmp))?;
     let mut records = 0;
     let mut lines = RecordWriter::default();
     let each = |record: Record<'_>| {
-        lines.put(&record, &mut stream).map_err(failed("write", tmp))?;
+        lines.put(&record, &mut stream).map_err(file_error("write", tmp))?;
         records += 1;
         Ok::<(), SnapshotError>(())
     };
     match (log, meta.last_log_id) {
-        (NextIndex::Jump, Some(last)) => view.records_continued(Index::new(last.index), each)?,
+        (NextIndex::Jump, Some(last)) => view.records_after_index_jump(Index::new(last.index), each)?,
         (NextIndex::Consecutive, _) | (_, None) => view.records(each)?,
     }
-    stream.finish().map_err(failed("compress", tmp))?;
+    stream.finish().map_err(file_error("compress", tmp))?;
 
-    out.write_all(END_MAGIC).and_then(|()| out.write_all(&u64::to_le_bytes(records))).map_err(failed("write", tmp))?;
-    let digest = out.sum();
-    out.write_all(&digest).and_then(|()| out.flush()).map_err(failed("write", tmp))?;
+    out.write_all(END_MAGIC)
+        .and_then(|()| out.write_all(&u64::to_le_bytes(records)))
+        .map_err(file_error("write", tmp))?;
+    let digest = out.sha256();
+    out.write_all(&digest).and_then(|()| out.flush()).map_err(file_error("write", tmp))?;
     let (out, sha256, bytes) = out.into_parts();
-    out.get_ref().sync_all().map_err(failed("sync", tmp))?;
+    out.get_ref().sync_all().map_err(file_error("sync", tmp))?;
     Ok((records, sha256, bytes))
 }
 
 /// Reads the whole file once and checks its trailer. Nothing in the file is trusted before that.
 pub fn verify(path: &Path, metrics: Option<&StorageMetrics>) -> Result<VerifiedSnapshot, SnapshotError> {
     let damaged = |why: String| SnapshotError::Damaged { path: path.to_owned(), why };
-    let mut file = File::open(path).map_err(failed("open", path))?;
-    let len = file.metadata().map_err(failed("stat", path))?.len();
+    let mut file = File::open(path).map_err(file_error("open", path))?;
+    let len = file.metadata().map_err(file_error("stat", path))?.len();
     let Some(content) = len.checked_sub(32) else { return Err(damaged(format!("only {len} bytes"))) };
     let mut hash = Sha256::new();
     let mut buffer = vec![0; 1 << 20];
@@ -348,7 +350,7 @@ pub fn verify(path: &Path, metrics: Option<&StorageMetrics>) -> Result<VerifiedS
     let mut progress = metrics.map(|metrics| metrics.begin_recovery(content));
     while left > 0 {
         let want = usize::try_from(left).map_or(buffer.len(), |left| left.min(buffer.len()));
-        let n = file.read(&mut buffer[..want]).map_err(failed("read", path))?;
+        let n = file.read(&mut buffer[..want]).map_err(file_error("read", path))?;
         if n == 0 {
             return Err(damaged("it became shorter while it was read".to_owned()));
         }
@@ -358,37 +360,38 @@ pub fn verify(path: &Path, metrics: Option<&StorageMetrics>) -> Result<VerifiedS
         left -= n;
     }
     let mut expected = [0; 32];
-    file.read_exact(&mut expected).map_err(failed("read", path))?;
+    file.read_exact(&mut expected).map_err(file_error("read", path))?;
     let found: [u8; 32] = hash.clone().finalize().into();
     if found != expected {
         return Err(damaged("its content does not match its SHA-256".to_owned()));
     }
     hash.update(expected);
-    let (meta, records) = read_head_and_trailer(path, len)?;
-    let file = SnapshotFile { path: path.to_owned(), len, sha256: hash.finalize().into(), continues: None };
-    Ok(VerifiedSnapshot { meta, file, records })
+    let (meta, record_count) = read_head_and_trailer(path, len)?;
+    let file = SnapshotFile { path: path.to_owned(), len, sha256: hash.finalize().into(), index_jump_from: None };
+    Ok(VerifiedSnapshot { meta, file, record_count })
 }
 
 /// The placeholder for the digest of a file that was not read yet.
-const UNVERIFIED: [u8; 32] = [0; 32];
+const UNVERIFIED_SHA256: [u8; 32] = [0; 32];
 
 /// Reads the metadata of a snapshot without verifying the content. That is enough to offer it, because the receiver verifies it.
-pub fn peek(path: &Path) -> Result<VerifiedSnapshot, SnapshotError> {
-    let len = fs::metadata(path).map_err(failed("stat", path))?.len();
-    let (meta, records) = read_head_and_trailer(path, len)?;
-    let file = SnapshotFile { path: path.to_owned(), len, sha256: UNVERIFIED, continues: None };
-    Ok(VerifiedSnapshot { meta, file, records })
+pub fn read_unverified(path: &Path) -> Result<VerifiedSnapshot, SnapshotError> {
+    let len = fs::metadata(path).map_err(file_error("stat", path))?.len();
+    let (meta, record_count) = read_head_and_trailer(path, len)?;
+    let file = SnapshotFile { path: path.to_owned(), len, sha256: UNVERIFIED_SHA256, index_jump_from: None };
+    Ok(VerifiedSnapshot { meta, file, record_count })
 }
 
 fn read_head(path: &Path, from: &mut impl Read) -> Result<SnapshotMeta, SnapshotError> {
     let damaged = |why: &str| SnapshotError::Damaged { path: path.to_owned(), why: why.to_owned() };
     let mut fixed = [0; 13];
-    from.read_exact(&mut fixed).map_err(failed("read", path))?;
+    from.read_exact(&mut fixed).map_err(file_error("read", path))?;
     if &fixed[..8] != MAGIC {
         return Err(damaged("it does not begin like a snapshot"));
     }
-    if fixed[8] != VERSION {
-        let source = DecodeError::Unknown { what: "snapshot version", found: fixed[8].into(), known: VERSION.into() };
+    if fixed[8] != FORMAT_VERSION {
+        let source =
+            DecodeError::Unknown { what: "snapshot version", found: fixed[8].into(), known_max: FORMAT_VERSION.into() };
         return Err(SnapshotError::Decode { path: path.to_owned(), source });
     }
     let len = u32::from_le_bytes(fixed[9..13].try_into().expect("four bytes"));
@@ -397,18 +400,18 @@ fn read_head(path: &Path, from: &mut impl Read) -> Result<SnapshotMeta, Snapshot
         return Err(damaged("its header is too long"));
     }
     let mut head = vec![0; len];
-    from.read_exact(&mut head).map_err(failed("read", path))?;
-    codec::snapshot_meta(&mut Reader::new(&head))
+    from.read_exact(&mut head).map_err(file_error("read", path))?;
+    codec::read_snapshot_meta(&mut Reader::new(&head))
         .map_err(|source| SnapshotError::Decode { path: path.to_owned(), source })
 }
 
 fn read_head_and_trailer(path: &Path, len: u64) -> Result<(SnapshotMeta, u64), SnapshotError> {
     use std::io::{Seek, SeekFrom};
-    let mut file = File::open(path).map_err(failed("open", path))?;
+    let mut file = File::open(path).map_err(file_error("open", path))?;
     let meta = read_head(path, &mut file)?;
-    file.seek(SeekFrom::Start(len.saturating_sub(TRAILER_BYTES))).map_err(failed("seek", path))?;
+    file.seek(SeekFrom::Start(len.saturating_sub(TRAILER_BYTES))).map_err(file_error("seek", path))?;
     let mut end = [0; 16];
-    file.read_exact(&mut end).map_err(failed("read", path))?;
+    file.read_exact(&mut end).map_err(file_error("read", path))?;
     if &end[..8] != END_MAGIC {
         return Err(SnapshotError::Damaged { path: path.to_owned(), why: "it has no trailer".to_owned() });
     }
@@ -419,22 +422,22 @@ fn read_head_and_trailer(path: &Path, len: u64) -> Result<(SnapshotMeta, u64), S
 pub fn load(verified: &VerifiedSnapshot, store: &Store, metrics: &StorageMetrics) -> Result<(), SnapshotError> {
     let path = &verified.file.path;
     let damaged = |why: String| SnapshotError::Damaged { path: path.clone(), why };
-    let file = File::open(path).map_err(failed("open", path))?;
+    let file = File::open(path).map_err(file_error("open", path))?;
     let progress = metrics.begin_recovery(verified.file.len);
     let mut from = BufReader::with_capacity(1 << 20, ProgressReader { inner: file, progress });
     read_head(path, &mut from)?;
-    let content = zstd::Decoder::with_buffer(from).map_err(failed("decompress", path))?.single_frame();
+    let content = zstd::Decoder::with_buffer(from).map_err(file_error("decompress", path))?.single_frame();
     let content = BufReader::with_capacity(1 << 20, content);
-    let load_failed = |source| SnapshotError::Load { path: path.clone(), source };
+    let load_failed = |source| SnapshotError::LoadIntoState { path: path.clone(), source };
     let mut loader = Loader::new(store).map_err(load_failed)?;
     let mut content = RecordReader::new(content);
-    for _ in 0..verified.records {
-        let record = content.read().map_err(failed("read", path))?;
+    for _ in 0..verified.record_count {
+        let record = content.read().map_err(file_error("read", path))?;
         loader.put(record).map_err(load_failed)?;
     }
     let loaded = loader.finish().map_err(load_failed)?;
-    if loaded != verified.records {
-        return Err(damaged(format!("{loaded} records, but its trailer says {}", verified.records)));
+    if loaded != verified.record_count {
+        return Err(damaged(format!("{loaded} records, but its trailer says {}", verified.record_count)));
     }
     Ok(())
 }

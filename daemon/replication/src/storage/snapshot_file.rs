@@ -13,5 +13,5 @@ pub struct SnapshotFile {
     /// SHA-256 of the whole file.
     pub sha256: [u8; 32],
     /// The end of the state of this node from which the file was written, if the log continues after it at a higher index.
-    pub continues: Option<LogId>,
+    pub index_jump_from: Option<LogId>,
 }

@@ -45,24 +45,24 @@ pub struct StorageUsage {
     /// The maximum size of the state; 0 if it is not known yet.
     pub state_bytes_max: u64,
     /// Whether a write of the log waits for space on the disk.
-    pub is_log_waiting: bool,
+    pub log_waits_for_space: bool,
     /// Whether a write of the state does.
-    pub is_state_waiting: bool,
+    pub state_waits_for_space: bool,
 }
 
 /// The free space of this node, which is measured every half second, and more often under load.
 #[derive(Debug)]
-pub struct Space {
+pub struct SpaceMonitor {
     config: SpaceConfig,
     level: AtomicU8,
     /// The state of the files at the last measurement.
-    files: Mutex<StorageUsage>,
+    last_usage: Mutex<StorageUsage>,
     /// The reason for the newest level other than `Enough`.
-    why: Mutex<String>,
+    level_reason: Mutex<String>,
     /// Bytes of writes that were accepted since the last measurement.
-    admitted_bytes: AtomicU64,
+    bytes_since_measurement: AtomicU64,
     /// Whether the ballast could not be created, because the file system is full or does not support it. The next start tries again.
-    without_ballast: AtomicBool,
+    has_ballast_failed: AtomicBool,
     /// Whether the last two measurements found no space for entries from the leader, so that deleting the ballast did not help either.
     is_exhausted: AtomicBool,
     /// Whether a write is refused although its file system has space.
@@ -72,7 +72,7 @@ pub struct Space {
 
 /// The kinds of writes that are still possible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Level {
+enum SpaceLevel {
     Enough,
     /// The state has reached its limit: only writes that free space are accepted.
     StateFull,
@@ -82,15 +82,15 @@ enum Level {
     DiskFull,
 }
 
-impl Level {
-    const ALL: [Level; 4] = [Level::Enough, Level::StateFull, Level::DiskLow, Level::DiskFull];
+impl SpaceLevel {
+    const ALL: [SpaceLevel; 4] = [SpaceLevel::Enough, SpaceLevel::StateFull, SpaceLevel::DiskLow, SpaceLevel::DiskFull];
 
-    fn number(self) -> u8 {
+    fn to_byte(self) -> u8 {
         match self {
-            Level::Enough => 0,
-            Level::StateFull => 1,
-            Level::DiskLow => 2,
-            Level::DiskFull => 3,
+            SpaceLevel::Enough => 0,
+            SpaceLevel::StateFull => 1,
+            SpaceLevel::DiskLow => 2,
+            SpaceLevel::DiskFull => 3,
         }
     }
 }
@@ -100,14 +100,14 @@ impl Level {
 struct FreeSpace {
     bytes: u64,
     /// The number of files that can still be created.
-    files: u64,
+    inodes: u64,
     /// The size of the file system.
     total_bytes: u64,
 }
 
 /// The file systems of the node.
 #[derive(Debug, Clone, Copy)]
-struct Disks {
+struct FreeSpaceByDisk {
     data: FreeSpace,
     /// The one of the state, if it is another one.
     state: Option<FreeSpace>,
@@ -116,9 +116,9 @@ struct Disks {
 /// The result of a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Assessment {
-    level: Level,
+    level: SpaceLevel,
     /// Whether only the file system of the state is short of space.
-    is_state_disk: bool,
+    is_only_state_disk_low: bool,
 }
 
 /// The number of free inodes below which the node accepts no writes that add data, because log segments, snapshots and temporary files are
@@ -132,7 +132,7 @@ const REMEASURE_BYTES_MIN: u64 = 1 << 20;
 /// The number of times that an entry is written: to the log, then to the state.
 const COPIES_PER_ENTRY: u64 = 2;
 
-impl Disks {
+impl FreeSpaceByDisk {
     /// Returns the free space below which writes that add data stop on the file system of the state. A tmpfs may be smaller than the
     /// reserve of the disk.
     fn reserve_of_state(&self, reserve: u64) -> u64 {
@@ -143,49 +143,49 @@ impl Disks {
 impl FreeSpace {
     /// Whether writes that add data must stop, if `inside` bytes of the files on this file system are free. Writes resume only with a quarter
     /// more than the limit at which they stop, so that the level does not oscillate.
-    fn is_low(&self, inside: u64, reserve: u64, before: Level) -> bool {
-        let with_margin = |limit: u64| if before < Level::DiskLow { limit } else { limit + limit / 4 };
-        self.bytes.saturating_add(inside) < with_margin(reserve) || self.files < with_margin(INODES_LOW)
+    fn is_low(&self, inside: u64, reserve: u64, before: SpaceLevel) -> bool {
+        let with_margin = |limit: u64| if before < SpaceLevel::DiskLow { limit } else { limit + limit / 4 };
+        self.bytes.saturating_add(inside) < with_margin(reserve) || self.inodes < with_margin(INODES_LOW)
     }
 }
 
-fn assess(disks: &Disks, files: &StorageUsage, reserve: u64, before: Level) -> Assessment {
-    let StorageUsage { log, state, state_bytes_max, is_log_waiting, is_state_waiting } = *files;
-    let of_data = |level| Assessment { level, is_state_disk: false };
-    let of_state = |level| Assessment { level, is_state_disk: true };
-    let Disks { data, state: own_disk } = *disks;
+fn assess_space(disks: &FreeSpaceByDisk, files: &StorageUsage, reserve: u64, before: SpaceLevel) -> Assessment {
+    let StorageUsage { log, state, state_bytes_max, log_waits_for_space, state_waits_for_space } = *files;
+    let of_data = |level| Assessment { level, is_only_state_disk_low: false };
+    let of_state = |level| Assessment { level, is_only_state_disk_low: true };
+    let FreeSpaceByDisk { data, state: own_disk } = *disks;
     let reserve_of_state = disks.reserve_of_state(reserve);
-    if is_log_waiting || data.files < INODES_CRITICAL || data.bytes.saturating_add(log.free_bytes) < reserve / 8 {
-        return of_data(Level::DiskFull);
+    if log_waits_for_space || data.inodes < INODES_CRITICAL || data.bytes.saturating_add(log.free_bytes) < reserve / 8 {
+        return of_data(SpaceLevel::DiskFull);
     }
     let for_state = own_disk.unwrap_or(data).bytes.saturating_add(state.free_bytes);
-    if is_state_waiting || for_state < reserve_of_state / 16 {
-        return of_state(Level::DiskFull);
+    if state_waits_for_space || for_state < reserve_of_state / 16 {
+        return of_state(SpaceLevel::DiskFull);
     }
     // Three quarters of the reserve may be free pages in the log's file; a snapshot needs the last quarter on the disk.
     if data.is_low(log.free_bytes.min(reserve - reserve / 4), reserve, before) {
-        return of_data(Level::DiskLow);
+        return of_data(SpaceLevel::DiskLow);
     }
     if own_disk.is_some_and(|disk| disk.is_low(state.free_bytes, reserve_of_state, before)) {
-        return of_state(Level::DiskLow);
+        return of_state(SpaceLevel::DiskLow);
     }
-    let space = if before == Level::StateFull { state_bytes_max / 16 } else { state_bytes_max / 32 };
+    let space = if before == SpaceLevel::StateFull { state_bytes_max / 16 } else { state_bytes_max / 32 };
     if state_bytes_max > 0 && state.used_bytes + space >= state_bytes_max {
-        return of_state(Level::StateFull);
+        return of_state(SpaceLevel::StateFull);
     }
-    of_data(Level::Enough)
+    of_data(SpaceLevel::Enough)
 }
 
-impl Space {
+impl SpaceMonitor {
     /// Measures the space once, and creates the ballast if there is space for it.
-    pub fn open(config: SpaceConfig, metrics: StorageMetrics) -> io::Result<Space> {
-        let space = Space {
+    pub fn open(config: SpaceConfig, metrics: StorageMetrics) -> io::Result<SpaceMonitor> {
+        let space = SpaceMonitor {
             config,
-            level: AtomicU8::new(Level::Enough.number()),
-            files: Mutex::default(),
-            why: Mutex::default(),
-            admitted_bytes: AtomicU64::new(0),
-            without_ballast: AtomicBool::new(false),
+            level: AtomicU8::new(SpaceLevel::Enough.to_byte()),
+            last_usage: Mutex::default(),
+            level_reason: Mutex::default(),
+            bytes_since_measurement: AtomicU64::new(0),
+            has_ballast_failed: AtomicBool::new(false),
             is_exhausted: AtomicBool::new(false),
             is_unwritable: AtomicBool::new(false),
             metrics,
@@ -194,43 +194,47 @@ impl Space {
         Ok(space)
     }
 
-    fn level(&self) -> Level {
+    fn level(&self) -> SpaceLevel {
         let number = self.level.load(Ordering::Relaxed);
-        Level::ALL.into_iter().find(|level| level.number() == number).expect("only numbers of levels are stored")
+        SpaceLevel::ALL.into_iter().find(|level| level.to_byte() == number).expect("only numbers of levels are stored")
     }
 
     /// Returns the reason why this node accepts only writes that free space, if that is so.
-    pub fn read_only(&self) -> Option<String> {
-        (self.level() != Level::Enough).then(|| lock(&self.why).clone())
+    pub fn read_only_reason(&self) -> Option<String> {
+        (self.level() != SpaceLevel::Enough).then(|| lock(&self.level_reason).clone())
     }
 
     /// Returns the same reason, but only if it is the disk or the log, because another node may have more space there.
-    pub fn disk_full(&self) -> Option<String> {
-        if self.is_short() { self.read_only() } else { None }
+    pub fn disk_full_reason(&self) -> Option<String> {
+        if self.is_short_of_space() { self.read_only_reason() } else { None }
     }
 
-    fn reason(&self, judgement: Assessment, disks: &Disks, files: &StorageUsage) -> String {
+    fn describe_shortage(&self, judgement: Assessment, disks: &FreeSpaceByDisk, files: &StorageUsage) -> String {
         let SpaceConfig { data_dir, state_dir, reserve_bytes, .. } = &self.config;
         match judgement.level {
-            Level::Enough => String::new(),
-            Level::StateFull => format!(
+            SpaceLevel::Enough => String::new(),
+            SpaceLevel::StateFull => format!(
                 "the state is full: it has nearly reached `storage.map_size`, {} MiB; delete keys, or raise the limit on every node",
                 files.state_bytes_max >> 20
             ),
-            Level::DiskLow | Level::DiskFull => {
-                let (dir, disk, reserve) = if judgement.is_state_disk {
+            SpaceLevel::DiskLow | SpaceLevel::DiskFull => {
+                let (dir, disk, reserve) = if judgement.is_only_state_disk_low {
                     (state_dir, disks.state.unwrap_or(disks.data), disks.reserve_of_state(*reserve_bytes))
                 } else {
                     (data_dir, disks.data, *reserve_bytes)
                 };
                 let dir = dir.display();
-                let is_waiting = if judgement.is_state_disk { files.is_state_waiting } else { files.is_log_waiting };
+                let is_waiting = if judgement.is_only_state_disk_low {
+                    files.state_waits_for_space
+                } else {
+                    files.log_waits_for_space
+                };
                 if is_waiting {
                     return format!(
                         "disk full or read-only: nothing can be written in {dir}; free some space. Writes resume by themselves"
                     );
                 }
-                if disk.files < INODES_LOW + INODES_LOW / 4 {
+                if disk.inodes < INODES_LOW + INODES_LOW / 4 {
                     return format!(
                         "disk full: the file system of {dir} has no free inodes (`df --inodes {dir}`); remove files there. Writes resume by \
                          themselves"
@@ -245,35 +249,35 @@ impl Space {
     }
 
     /// Whether the disk is short of space or the log is full. Then only necessary data is kept.
-    pub fn is_short(&self) -> bool {
-        self.level() >= Level::DiskLow
+    pub fn is_short_of_space(&self) -> bool {
+        self.level() >= SpaceLevel::DiskLow
     }
 
     /// Whether there is space for old values, which the history of keys would keep.
     pub fn has_history_space(&self) -> bool {
-        self.level() == Level::Enough
+        self.level() == SpaceLevel::Enough
     }
 
     /// Decides as the leader whether a write of this length may enter the log. Returns the reason if not. `grows` returns whether the write
     /// adds data.
-    pub fn admit(&self, bytes: usize, grows: impl FnOnce() -> bool) -> Result<(), String> {
+    pub fn admit_write(&self, bytes: usize, grows: impl FnOnce() -> bool) -> Result<(), String> {
         self.record_write(bytes);
         let is_let_in = match self.level() {
-            Level::Enough => true,
-            Level::StateFull | Level::DiskLow => !grows(),
-            Level::DiskFull => false,
+            SpaceLevel::Enough => true,
+            SpaceLevel::StateFull | SpaceLevel::DiskLow => !grows(),
+            SpaceLevel::DiskFull => false,
         };
-        if is_let_in { Ok(()) } else { Err(self.read_only().unwrap_or_default()) }
+        if is_let_in { Ok(()) } else { Err(self.read_only_reason().unwrap_or_default()) }
     }
 
     /// Whether the disk has no space even for entries from the leader. Sending no response is better than a failed flush.
     pub fn is_critical(&self) -> bool {
-        self.level() >= Level::DiskFull
+        self.level() >= SpaceLevel::DiskFull
     }
 
     /// Returns the reason why this node will store no entries from the leader until an operator frees space.
-    pub fn exhausted(&self) -> Option<String> {
-        if self.is_exhausted.load(Ordering::Relaxed) { self.disk_full() } else { None }
+    pub fn exhausted_reason(&self) -> Option<String> {
+        if self.is_exhausted.load(Ordering::Relaxed) { self.disk_full_reason() } else { None }
     }
 
     /// Whether the file system refuses writes although it has space, as one does that is read-only.
@@ -284,11 +288,11 @@ impl Space {
     /// Measures again after many accepted bytes, because a fast disk can fill up within half a second.
     fn record_write(&self, bytes: usize) {
         let bytes = to_u64(bytes).saturating_mul(COPIES_PER_ENTRY);
-        let let_in = self.admitted_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let let_in = self.bytes_since_measurement.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if let_in < (self.config.reserve_bytes / 8).max(REMEASURE_BYTES_MIN) {
             return;
         }
-        let mut files = *lock(&self.files);
+        let mut files = *lock(&self.last_usage);
         for file in [&mut files.log, &mut files.state] {
             file.free_bytes = file.free_bytes.saturating_sub(let_in);
             file.used_bytes += let_in / COPIES_PER_ENTRY;
@@ -300,37 +304,37 @@ impl Space {
 
     /// Measures the free space. Call this every half second.
     pub fn measure(&self, files: StorageUsage) -> io::Result<()> {
-        let disks = self.disks()?;
+        let disks = self.measure_disks()?;
         let free = disks.data;
         let reserve = self.config.reserve_bytes;
         let before = self.level();
-        let judgement = assess(&disks, &files, reserve, before);
+        let judgement = assess_space(&disks, &files, reserve, before);
         let now = judgement.level;
-        let is_waiting = files.is_log_waiting || files.is_state_waiting;
-        if is_waiting || free.bytes < reserve / 8 || free.files < INODES_CRITICAL {
+        let is_waiting = files.log_waits_for_space || files.state_waits_for_space;
+        if is_waiting || free.bytes < reserve / 8 || free.inodes < INODES_CRITICAL {
             self.release_ballast()?;
-        } else if now < Level::DiskLow && free.bytes > reserve + reserve / 4 + self.config.ballast_bytes {
+        } else if now < SpaceLevel::DiskLow && free.bytes > reserve + reserve / 4 + self.config.ballast_bytes {
             self.ensure_ballast();
         }
-        *lock(&self.files) = files;
-        if now != Level::Enough {
-            *lock(&self.why) = self.reason(judgement, &disks, &files);
+        *lock(&self.last_usage) = files;
+        if now != SpaceLevel::Enough {
+            *lock(&self.level_reason) = self.describe_shortage(judgement, &disks, &files);
         }
-        self.admitted_bytes.store(0, Ordering::Relaxed);
-        self.level.store(now.number(), Ordering::Relaxed);
-        self.is_exhausted.store(before >= Level::DiskFull && now >= Level::DiskFull, Ordering::Relaxed);
+        self.bytes_since_measurement.store(0, Ordering::Relaxed);
+        self.level.store(now.to_byte(), Ordering::Relaxed);
+        self.is_exhausted.store(before >= SpaceLevel::DiskFull && now >= SpaceLevel::DiskFull, Ordering::Relaxed);
         self.metrics.free_bytes.set(free.bytes);
-        self.metrics.read_only.set(u64::from(now != Level::Enough));
-        let short = if judgement.is_state_disk { disks.state.unwrap_or(free) } else { free };
-        self.is_unwritable.store(is_waiting && !short.is_low(0, reserve, Level::Enough), Ordering::Relaxed);
-        self.log(before, now, short);
+        self.metrics.read_only.set(u64::from(now != SpaceLevel::Enough));
+        let short = if judgement.is_only_state_disk_low { disks.state.unwrap_or(free) } else { free };
+        self.is_unwritable.store(is_waiting && !short.is_low(0, reserve, SpaceLevel::Enough), Ordering::Relaxed);
+        self.log_level_change(before, now, short);
         Ok(())
     }
 
-    fn log(&self, before: Level, now: Level, free: FreeSpace) {
-        let FreeSpace { bytes: free_bytes, files: free_inodes, .. } = free;
-        let why = lock(&self.why).clone();
-        match (before >= Level::DiskLow, now >= Level::DiskLow) {
+    fn log_level_change(&self, before: SpaceLevel, now: SpaceLevel, free: FreeSpace) {
+        let FreeSpace { bytes: free_bytes, inodes: free_inodes, .. } = free;
+        let why = lock(&self.level_reason).clone();
+        match (before >= SpaceLevel::DiskLow, now >= SpaceLevel::DiskLow) {
             (false, true) => {
                 let message_id = events::DISK_FULL;
                 tracing::error!(message_id, free_bytes, free_inodes, "read-only: {why}")
@@ -342,24 +346,29 @@ impl Space {
             (true, true) | (false, false) => {}
         }
         match (before, now) {
-            (Level::StateFull, Level::Enough) => tracing::info!("the state has free space again: writes are accepted"),
-            (_, Level::StateFull) if before != now => tracing::error!("{why}"),
+            (SpaceLevel::StateFull, SpaceLevel::Enough) => {
+                tracing::info!("the state has free space again: writes are accepted")
+            }
+            (_, SpaceLevel::StateFull) if before != now => tracing::error!("{why}"),
             _ => {}
         }
     }
 
-    fn disks(&self) -> io::Result<Disks> {
+    fn measure_disks(&self) -> io::Result<FreeSpaceByDisk> {
         let SpaceConfig { data_dir, state_dir, .. } = &self.config;
         let has_own_disk = rustix::fs::stat(state_dir)?.st_dev != rustix::fs::stat(data_dir)?.st_dev;
-        Ok(Disks { data: free(data_dir)?, state: if has_own_disk { Some(free(state_dir)?) } else { None } })
+        Ok(FreeSpaceByDisk {
+            data: free_space_of(data_dir)?,
+            state: if has_own_disk { Some(free_space_of(state_dir)?) } else { None },
+        })
     }
 
-    fn ballast(&self) -> PathBuf {
+    fn ballast_path(&self) -> PathBuf {
         self.config.data_dir.join("ballast")
     }
 
     fn release_ballast(&self) -> io::Result<()> {
-        match std::fs::remove_file(self.ballast()) {
+        match std::fs::remove_file(self.ballast_path()) {
             Ok(()) => {
                 tracing::warn!("deleted the ballast file, so that the log can still be purged");
                 Ok(())
@@ -371,24 +380,24 @@ impl Space {
 
     /// Creates the ballast. A failure is only logged, because the ballast matters only when the disk is full.
     fn ensure_ballast(&self) {
-        let (path, bytes) = (self.ballast(), self.config.ballast_bytes);
-        if bytes == 0 || self.without_ballast.load(Ordering::Relaxed) || has_len(&path, bytes) {
+        let (path, bytes) = (self.ballast_path(), self.config.ballast_bytes);
+        if bytes == 0 || self.has_ballast_failed.load(Ordering::Relaxed) || has_len(&path, bytes) {
             return;
         }
         if let Err(error) = create_ballast(&path, bytes) {
             tracing::warn!(%error, "cannot create the ballast file, which frees space when the disk is full");
-            self.without_ballast.store(true, Ordering::Relaxed);
+            self.has_ballast_failed.store(true, Ordering::Relaxed);
             drop(std::fs::remove_file(path));
         }
     }
 }
 
-fn free(dir: &Path) -> io::Result<FreeSpace> {
+fn free_space_of(dir: &Path) -> io::Result<FreeSpace> {
     let stat = rustix::fs::statvfs(dir)?;
     // Some file systems do not report their size, and some have no fixed number of inodes.
     let bytes = |blocks: u64| if stat.f_blocks == 0 { u64::MAX } else { blocks * stat.f_frsize };
-    let files = if stat.f_files == 0 { u64::MAX } else { stat.f_favail };
-    Ok(FreeSpace { bytes: bytes(stat.f_bavail), files, total_bytes: bytes(stat.f_blocks) })
+    let inodes = if stat.f_files == 0 { u64::MAX } else { stat.f_favail };
+    Ok(FreeSpace { bytes: bytes(stat.f_bavail), inodes, total_bytes: bytes(stat.f_blocks) })
 }
 
 fn create_ballast(path: &Path, bytes: u64) -> io::Result<()> {
@@ -429,19 +438,19 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn files(log_free: u64, state_free: u64, state_used: u64) -> StorageUsage {
+    fn storage_usage(log_free: u64, state_free: u64, state_used: u64) -> StorageUsage {
         let log = FileUse { used_bytes: 0, free_bytes: log_free * MIB };
         let state = FileUse { used_bytes: state_used * MIB, free_bytes: state_free * MIB };
         StorageUsage { log, state, state_bytes_max: 1024 * MIB, ..StorageUsage::default() }
     }
 
-    fn disk_of(free_mib: u64, files: u64) -> FreeSpace {
-        FreeSpace { bytes: free_mib * MIB, files, total_bytes: 800 * MIB }
+    fn disk_of(free_mib: u64, inodes: u64) -> FreeSpace {
+        FreeSpace { bytes: free_mib * MIB, inodes, total_bytes: 800 * MIB }
     }
 
     #[test]
     fn a_state_on_a_disk_of_its_own_needs_a_reserve_there() {
-        use Level::{DiskFull, DiskLow, Enough};
+        use SpaceLevel::{DiskFull, DiskLow, Enough};
         // Columns: MiB free on the disk of the state, which has 800 MiB; MiB free in the state; level before and after. The reserve of the
         // disk is 256 MiB, so that of the state is 200 MiB.
         let table = [
@@ -454,39 +463,39 @@ mod tests {
             (5, 7, DiskLow, DiskFull),
         ];
         for (free, inside, before, level) in table {
-            let disks = Disks { data: disk_of(700, u64::MAX), state: Some(disk_of(free, u64::MAX)) };
-            let expected = Assessment { level, is_state_disk: level != Enough };
-            let judged = assess(&disks, &files(0, inside, 0), 256 * MIB, before);
+            let disks = FreeSpaceByDisk { data: disk_of(700, u64::MAX), state: Some(disk_of(free, u64::MAX)) };
+            let expected = Assessment { level, is_only_state_disk_low: level != Enough };
+            let judged = assess_space(&disks, &storage_usage(0, inside, 0), 256 * MIB, before);
             assert_eq!(judged, expected, "{free} MiB, {inside} inside, before {before:?}");
         }
     }
 
     #[test]
     fn the_level_depends_on_the_disk_the_files_and_the_previous_level() {
-        use Level::{DiskFull, DiskLow, Enough, StateFull};
+        use SpaceLevel::{DiskFull, DiskLow, Enough, StateFull};
         // Columns: MiB free on the disk; MiB free in the log, free and used in the state; level before and after. The reserve is 256 MiB.
         let table = [
-            (300, files(0, 0, 0), Enough, Enough),
-            (250, files(0, 0, 0), Enough, DiskLow),
-            (300, files(0, 0, 0), DiskLow, DiskLow),
-            (330, files(0, 0, 0), DiskLow, Enough),
+            (300, storage_usage(0, 0, 0), Enough, Enough),
+            (250, storage_usage(0, 0, 0), Enough, DiskLow),
+            (300, storage_usage(0, 0, 0), DiskLow, DiskLow),
+            (330, storage_usage(0, 0, 0), DiskLow, Enough),
             // The log was purged, so its own file has space.
-            (200, files(4000, 0, 0), DiskLow, Enough),
-            (100, files(4000, 0, 0), DiskLow, DiskLow),
-            (31, files(0, 4000, 0), DiskLow, DiskFull),
-            (31, files(4000, 0, 0), DiskFull, DiskLow),
-            (15, files(4000, 0, 0), DiskLow, DiskFull),
-            (0, files(4000, 40, 0), DiskLow, DiskLow),
-            (300, files(0, 0, 991), Enough, Enough),
-            (300, files(0, 0, 993), Enough, StateFull),
-            (300, files(0, 0, 970), StateFull, StateFull),
-            (300, files(0, 0, 950), StateFull, Enough),
-            (250, files(0, 0, 993), StateFull, DiskLow),
+            (200, storage_usage(4000, 0, 0), DiskLow, Enough),
+            (100, storage_usage(4000, 0, 0), DiskLow, DiskLow),
+            (31, storage_usage(0, 4000, 0), DiskLow, DiskFull),
+            (31, storage_usage(4000, 0, 0), DiskFull, DiskLow),
+            (15, storage_usage(4000, 0, 0), DiskLow, DiskFull),
+            (0, storage_usage(4000, 40, 0), DiskLow, DiskLow),
+            (300, storage_usage(0, 0, 991), Enough, Enough),
+            (300, storage_usage(0, 0, 993), Enough, StateFull),
+            (300, storage_usage(0, 0, 970), StateFull, StateFull),
+            (300, storage_usage(0, 0, 950), StateFull, Enough),
+            (250, storage_usage(0, 0, 993), StateFull, DiskLow),
         ];
         for (disk, files, before, now) in table {
-            let disks = Disks { data: disk_of(disk, u64::MAX), state: None };
+            let disks = FreeSpaceByDisk { data: disk_of(disk, u64::MAX), state: None };
             assert_eq!(
-                assess(&disks, &files, 256 * MIB, before).level,
+                assess_space(&disks, &files, 256 * MIB, before).level,
                 now,
                 "{disk} MiB, {files:?}, before {before:?}"
             );
@@ -495,7 +504,7 @@ mod tests {
 
     #[test]
     fn a_file_system_without_inodes_is_a_full_disk() {
-        use Level::{DiskFull, DiskLow, Enough};
+        use SpaceLevel::{DiskFull, DiskLow, Enough};
         let table = [
             (64, Enough, Enough),
             (63, Enough, DiskLow),
@@ -504,9 +513,9 @@ mod tests {
             (7, Enough, DiskFull),
         ];
         for (inodes, before, now) in table {
-            let disks = Disks { data: disk_of(4000, inodes), state: None };
+            let disks = FreeSpaceByDisk { data: disk_of(4000, inodes), state: None };
             assert_eq!(
-                assess(&disks, &files(0, 0, 0), 256 * MIB, before).level,
+                assess_space(&disks, &storage_usage(0, 0, 0), 256 * MIB, before).level,
                 now,
                 "{inodes} inodes, before {before:?}"
             );
@@ -517,55 +526,55 @@ mod tests {
     fn a_disk_is_exhausted_after_two_measurements_without_space_for_the_log() {
         let dir = tempfile::tempdir().unwrap();
         let space = space(dir.path(), 0);
-        let waiting = StorageUsage { is_log_waiting: true, ..StorageUsage::default() };
+        let waiting = StorageUsage { log_waits_for_space: true, ..StorageUsage::default() };
         space.measure(waiting).unwrap();
-        let why = space.admit(10, || false).unwrap_err();
-        assert!(space.is_critical() && space.is_short() && space.disk_full() == Some(why.clone()));
-        assert_eq!(space.exhausted(), None, "the next measurement may find room");
+        let why = space.admit_write(10, || false).unwrap_err();
+        assert!(space.is_critical() && space.is_short_of_space() && space.disk_full_reason() == Some(why.clone()));
+        assert_eq!(space.exhausted_reason(), None, "the next measurement may find room");
         space.measure(waiting).unwrap();
-        assert_eq!(space.exhausted(), Some(why));
+        assert_eq!(space.exhausted_reason(), Some(why));
         space.measure(StorageUsage::default()).unwrap();
-        assert_eq!(space.exhausted(), None);
+        assert_eq!(space.exhausted_reason(), None);
     }
 
-    fn space(dir: &Path, reserve_bytes: u64) -> Space {
+    fn space(dir: &Path, reserve_bytes: u64) -> SpaceMonitor {
         let (data_dir, state_dir) = (dir.to_owned(), dir.join("state"));
         std::fs::create_dir_all(&state_dir).unwrap();
         let config = SpaceConfig { data_dir, state_dir, reserve_bytes, ballast_bytes: MIB };
-        Space::open(config, StorageMetrics::default()).unwrap()
+        SpaceMonitor::open(config, StorageMetrics::default()).unwrap()
     }
 
     #[test]
     fn a_full_state_accepts_only_commands_that_free_space() {
         let dir = tempfile::tempdir().unwrap();
         let space = space(dir.path(), 0);
-        space.admit(10, || true).unwrap();
-        space.measure(files(0, 0, 1000)).unwrap();
-        let refused = space.admit(10, || true).unwrap_err();
+        space.admit_write(10, || true).unwrap();
+        space.measure(storage_usage(0, 0, 1000)).unwrap();
+        let refused = space.admit_write(10, || true).unwrap_err();
         assert!(refused.starts_with("the state is full") && refused.contains("1024 MiB"), "{refused}");
-        space.admit(10, || false).unwrap();
+        space.admit_write(10, || false).unwrap();
         assert!(!space.is_critical(), "what is in the log is applied");
-        assert_eq!(space.disk_full(), None);
+        assert_eq!(space.disk_full_reason(), None);
     }
 
     #[test]
     fn a_write_that_waits_for_space_makes_the_disk_full() {
         let dir = tempfile::tempdir().unwrap();
         let space = space(dir.path(), 0);
-        space.measure(StorageUsage { is_log_waiting: true, ..StorageUsage::default() }).unwrap();
-        assert!(space.is_critical() && space.disk_full().is_some_and(|why| !why.contains("/state;")));
-        space.measure(StorageUsage { is_state_waiting: true, ..StorageUsage::default() }).unwrap();
-        assert!(space.is_critical() && space.disk_full().is_some_and(|why| why.contains("/state;")));
+        space.measure(StorageUsage { log_waits_for_space: true, ..StorageUsage::default() }).unwrap();
+        assert!(space.is_critical() && space.disk_full_reason().is_some_and(|why| !why.contains("/state;")));
+        space.measure(StorageUsage { state_waits_for_space: true, ..StorageUsage::default() }).unwrap();
+        assert!(space.is_critical() && space.disk_full_reason().is_some_and(|why| why.contains("/state;")));
         space.measure(StorageUsage::default()).unwrap();
-        assert_eq!(space.read_only(), None);
+        assert_eq!(space.read_only_reason(), None);
     }
 
     #[test]
     fn large_writes_trigger_an_early_measurement() {
         let dir = tempfile::tempdir().unwrap();
         let space = space(dir.path(), 0);
-        space.measure(files(0, 0, 900)).unwrap();
-        let let_in = (0..200).take_while(|_| space.admit(1 << 20, || true).is_ok()).count();
+        space.measure(storage_usage(0, 0, 900)).unwrap();
+        let let_in = (0..200).take_while(|_| space.admit_write(1 << 20, || true).is_ok()).count();
         assert!((80..=100).contains(&let_in), "{let_in} MiB were let in, 92 fit");
     }
 
@@ -578,6 +587,6 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         // A directory has the name of the ballast, so creating it fails as on an unsuitable file system. The node starts nevertheless.
         std::fs::create_dir(&path).unwrap();
-        assert_eq!(space(dir.path(), MIB).read_only(), None);
+        assert_eq!(space(dir.path(), MIB).read_only_reason(), None);
     }
 }

@@ -6,20 +6,20 @@ mod apply;
 mod install;
 mod jobs;
 
-use super::check_point::{CheckPoints, IndexedDigest};
+use super::check_point::{CheckPointDigester, IndexedDigest};
 use super::cluster_clock::ClusterClock;
-use super::cluster_facts::{AclEnforcement, ClusterFacts};
+use super::cluster_facts::{AclEnforcement, ClusterFactsCache};
 use super::codec;
 use super::commit_times::EntryTimes;
 use super::env::{self, FileUse};
-use super::generation::{Generation, GenerationError, Generations};
-use super::newer_version::needs_newer;
-use super::session_times::SessionTimes;
+use super::generation::{GenerationError, GenerationManager, StateGeneration};
+use super::newer_version::newer_version_reason;
+use super::session_times::SessionExpiryTracker;
 use super::snapshot::{SnapshotDir, SnapshotError, VerifiedSnapshot};
 use super::snapshot_file::SnapshotFile;
 use crate::metrics::{SnapshotOp, StorageMetrics};
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::systemd::{Pulse, WatchedThread};
+use crate::systemd::{ProgressCounters, WatchedThread};
 use crate::watch::Watches;
 use arc_swap::ArcSwap;
 use futures_util::{Stream, StreamExt};
@@ -43,21 +43,21 @@ const FULL_DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of this node. Any thread may read it; only the apply thread writes it.
 pub struct StateStore {
-    current: ArcSwap<Generation>,
-    generations: Generations,
+    current: ArcSwap<StateGeneration>,
+    generations: GenerationManager,
     snapshots: SnapshotDir,
-    newest: Mutex<Option<VerifiedSnapshot>>,
+    newest_snapshot: Mutex<Option<VerifiedSnapshot>>,
     watches: Watches,
     metrics: StorageMetrics,
-    check_points: CheckPoints,
+    digester: CheckPointDigester,
     /// The error about data that only a newer version understands, if there was one.
-    version_error: OnceLock<String>,
+    newer_version_error: OnceLock<String>,
     /// The times at which entries were applied.
     apply_times: EntryTimes,
-    facts: ClusterFacts,
-    session_times: SessionTimes,
+    cluster_facts: ClusterFactsCache,
+    session_expiry: SessionExpiryTracker,
     /// The pulse of the apply thread.
-    pulse: Arc<Pulse>,
+    apply_progress: Arc<ProgressCounters>,
 }
 
 /// openraft's handle to the state. Clones refer to the same state.
@@ -76,37 +76,37 @@ pub struct SnapshotBuilder {
 
 impl StateStore {
     pub(super) fn new(
-        current: Generation,
-        generations: Generations,
+        current: StateGeneration,
+        generations: GenerationManager,
         snapshots: SnapshotDir,
         newest: Option<VerifiedSnapshot>,
         watches: Watches,
-        check_points: CheckPoints,
+        digester: CheckPointDigester,
         metrics: StorageMetrics,
     ) -> StateStore {
         StateStore {
             current: ArcSwap::from_pointee(current),
             generations,
             snapshots,
-            newest: Mutex::new(newest),
+            newest_snapshot: Mutex::new(newest),
             watches,
             metrics,
-            check_points,
-            version_error: OnceLock::new(),
+            digester,
+            newer_version_error: OnceLock::new(),
             apply_times: EntryTimes::default(),
-            facts: ClusterFacts::start(),
-            session_times: SessionTimes::start(),
-            pulse: Pulse::new("apply"),
+            cluster_facts: ClusterFactsCache::unloaded(),
+            session_expiry: SessionExpiryTracker::start(),
+            apply_progress: ProgressCounters::new("apply"),
         }
     }
 
     /// Whether clients need permissions, as of the last applied entry. Reads only a cached value.
     pub fn acl_enforcement(&self) -> AclEnforcement {
-        self.facts.acl_enforcement()
+        self.cluster_facts.acl_enforcement()
     }
 
-    pub(super) fn read_facts(&self, view: &View) -> Result<(), StateError> {
-        self.facts.read(view)
+    pub(super) fn reload_cluster_facts(&self, view: &View) -> Result<(), StateError> {
+        self.cluster_facts.load_from_view(view)
     }
 
     /// Returns a consistent view of the current state.
@@ -122,12 +122,12 @@ impl StateStore {
 
     /// Returns the clock that assigns times to commands.
     pub fn cluster_clock(&self) -> &ClusterClock {
-        &self.facts.clock
+        &self.cluster_facts.clock
     }
 
     /// Returns the expiry times of sessions, which are kept while this node leads.
-    pub fn session_times(&self) -> &SessionTimes {
-        &self.session_times
+    pub fn session_expiry(&self) -> &SessionExpiryTracker {
+        &self.session_expiry
     }
 
     /// Returns the watches, which wake clients that wait for changes of this state.
@@ -142,7 +142,7 @@ impl StateStore {
 
     /// Returns the newest snapshot, if there is one.
     pub fn newest_snapshot(&self) -> Option<VerifiedSnapshot> {
-        lock(&self.newest).clone()
+        lock(&self.newest_snapshot).clone()
     }
 
     /// Returns the period in which this entry was applied, if it is known.
@@ -168,30 +168,30 @@ impl StateStore {
     }
 
     /// Returns the highest number of concurrent views so far.
-    pub fn readers(&self) -> u64 {
+    pub fn peak_readers(&self) -> u64 {
         u64::from(self.current.load().store().env().info().number_of_readers)
     }
 
     /// Returns whether committed entries or a snapshot wait for space on the disk of the state.
     pub fn waits_for_space(&self) -> bool {
-        self.generations.full_disk().is_waiting()
+        self.generations.full_disk_retrier().waits_for_space()
     }
 
     /// Returns the digest at the newest check point that this node has applied since its start.
     pub fn newest_digest(&self) -> Option<IndexedDigest> {
-        self.check_points.newest()
+        self.digester.newest()
     }
 
     /// Returns the error about data that only a newer version understands, if there was one. Nothing is wrong with the data then.
-    pub fn version_error(&self) -> Option<&str> {
-        self.version_error.get().map(String::as_str)
+    pub fn newer_version_error(&self) -> Option<&str> {
+        self.newer_version_error.get().map(String::as_str)
     }
 
     /// Returns the reason why this state must no longer be used, if there is one. The node must stop, and rebuilds the state at its next
     /// start.
-    pub fn distrusted(&self) -> Option<&str> {
+    pub fn distrust_reason(&self) -> Option<&str> {
         self.generations.distrust_if_damaged(&self.current.load());
-        self.generations.distrusted()
+        self.generations.distrust_reason()
     }
 
     /// Syncs the environment and returns I/O errors. After such an error the state is no longer trusted.
@@ -205,44 +205,44 @@ impl StateStore {
     }
 
     /// Sets the snapshot that is offered to followers and named in the log's metadata.
-    pub(super) fn set_newest(&self, newest: VerifiedSnapshot) {
+    pub(super) fn set_newest_snapshot(&self, newest: VerifiedSnapshot) {
         let index = |verified: &VerifiedSnapshot| verified.meta.last_log_id.map(|id| id.index);
-        let mut known = lock(&self.newest);
+        let mut known = lock(&self.newest_snapshot);
         // A snapshot that took long to build may be finished after a newer one was received.
         if known.as_ref().is_none_or(|known| index(known) <= index(&newest)) {
             *known = Some(newest);
         }
     }
 
-    pub(super) fn position(&self) -> Result<(Option<LogId>, StoredMembership), StateError> {
+    pub(super) fn applied_position(&self) -> Result<(Option<LogId>, StoredMembership), StateError> {
         position_of(&self.view()?)
     }
 
     /// Records the error if it only means that a newer version is needed.
     fn record_version_error(&self, error: &(dyn Error + 'static)) {
-        if let Some(what) = needs_newer(error) {
-            self.version_error.get_or_init(|| what);
+        if let Some(what) = newer_version_reason(error) {
+            self.newer_version_error.get_or_init(|| what);
         }
     }
 
     /// Writes a snapshot of this view.
-    fn build(&self, view: View) -> Result<VerifiedSnapshot, SnapshotError> {
+    fn build_snapshot(&self, view: View) -> Result<VerifiedSnapshot, SnapshotError> {
         let started = Instant::now();
         let (last_log_id, last_membership) = position_of(&view)?;
         let meta = SnapshotMeta { last_log_id, last_membership };
         let written = self.snapshots.write(&meta, &view);
-        self.metrics.snapshots.count(SnapshotOp::Build, written.is_ok(), started.elapsed());
+        self.metrics.snapshots.record_operation(SnapshotOp::Build, written.is_ok(), started.elapsed());
         let verified = written?;
         drop(view);
-        self.snapshots.retain()?;
+        self.snapshots.prune()?;
         tracing::info!(
             index = meta.last_log_id.map(|id| id.index),
-            records = verified.records,
+            records = verified.record_count,
             bytes = verified.file.len,
             took_ms = millis(started.elapsed()),
             "snapshot built"
         );
-        self.set_newest(verified.clone());
+        self.set_newest_snapshot(verified.clone());
         Ok(verified)
     }
 }
@@ -251,7 +251,7 @@ impl StateMachine {
     /// Starts the apply thread; it ends when the last handle is dropped.
     pub(super) fn start(store: Arc<StateStore>) -> io::Result<StateMachine> {
         let applier = Arc::clone(&store);
-        let jobs = JobSender::start(Arc::clone(&store.pulse), move |jobs| applier.apply_all(jobs))?;
+        let jobs = JobSender::start(Arc::clone(&store.apply_progress), move |jobs| applier.run_apply_loop(jobs))?;
         store.watches.set_committer(jobs.thread().clone());
         Ok(StateMachine { store, jobs })
     }
@@ -262,8 +262,8 @@ impl StateMachine {
     }
 
     /// Returns a handle with which the supervisor checks that the apply thread makes progress.
-    pub fn watched(&self) -> WatchedThread {
-        self.jobs.watched()
+    pub fn watched_thread(&self) -> WatchedThread {
+        self.jobs.watched_thread()
     }
 }
 
@@ -272,7 +272,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        self.store.position().map_err(io::Error::other)
+        self.store.applied_position().map_err(io::Error::other)
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
@@ -299,19 +299,19 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         // If this fails, the node stops, and the view has the last state that was committed.
-        drop(self.jobs.commit().await);
+        drop(self.jobs.until_committed().await);
         // The view is taken now, and entries are applied further while the file is written.
         SnapshotBuilder { store: Arc::clone(&self.store), view: Mutex::new(Some(self.store.view())) }
     }
 
     /// Waits while the disk is full, because openraft would stop the node after an error here.
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
-        self.jobs.commit().await?;
+        self.jobs.until_committed().await?;
         let (store, meta) = (Arc::clone(&self.store), meta.clone());
-        let verified = blocking(move || store.adopt(&meta, snapshot)).await?;
+        let verified = run_blocking(move || store.verify_and_publish(&meta, snapshot)).await?;
         loop {
             let (store, verified) = (Arc::clone(&self.store), verified.clone());
-            if blocking(move || store.install_if_space(verified)).await? {
+            if run_blocking(move || store.install_if_space(verified)).await? {
                 return Ok(());
             }
             tokio::time::sleep(FULL_DISK_RETRY_DELAY).await;
@@ -333,13 +333,13 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let mut view = self.view.get_mut().expect("nothing panics while it holds the lock").take();
         let verified = loop {
             let (store, taken) = (Arc::clone(&self.store), view.take());
-            let built = blocking(move || {
+            let built = run_blocking(move || {
                 let view = taken.unwrap_or_else(|| store.view()).map_err(io::Error::other)?;
-                Ok(store.build(view))
+                Ok(store.build_snapshot(view))
             });
             match built.await? {
                 Ok(verified) => break verified,
-                Err(error) if error.is_full() => {
+                Err(error) if error.is_disk_unwritable() => {
                     self.store.snapshots.record_disk_full(&error);
                     tokio::time::sleep(FULL_DISK_RETRY_DELAY).await;
                 }
@@ -352,19 +352,19 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
 /// Returns the position of a view in the log, and the membership there.
 pub fn position_of(view: &View) -> Result<(Option<LogId>, StoredMembership), StateError> {
-    let Some((log_id, membership)) = view.position()? else { return Ok((None, StoredMembership::default())) };
-    let damaged = |source| StateError::Record { table: "sm", source };
-    let log_id = codec::log_id(&mut Reader::new(log_id)).map_err(damaged)?;
+    let Some((log_id, membership)) = view.raft_position()? else { return Ok((None, StoredMembership::default())) };
+    let damaged = |source| StateError::DamagedRecord { table: "sm", source };
+    let log_id = codec::read_log_id(&mut Reader::new(log_id)).map_err(damaged)?;
     let membership = if membership.is_empty() {
         StoredMembership::default()
     } else {
-        codec::stored_membership(&mut Reader::new(membership)).map_err(damaged)?
+        codec::read_stored_membership(&mut Reader::new(membership)).map_err(damaged)?
     };
     Ok((Some(log_id), membership))
 }
 
 /// Runs file operations outside the runtime's own threads.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
         Err(_) => Err(io::Error::other("the storage work was cancelled")),

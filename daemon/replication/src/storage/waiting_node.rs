@@ -1,7 +1,7 @@
 //! Deletes the storage of a node that waited for a cluster, after its host has joined one without becoming a member.
 
-use super::open_error::{OpenError, failed};
-use super::recovery::{StorageConfig, lock};
+use super::open_error::{OpenError, file_error};
+use super::recovery::{StorageConfig, lock_data_dir};
 use crate::durable;
 use std::fs::File;
 use std::io;
@@ -11,14 +11,15 @@ use std::path::Path;
 /// member is kept. The directory is locked as long as the returned file exists.
 pub fn discard_unused_storage(config: &StorageConfig) -> Result<File, OpenError> {
     let data_dir = &config.data_dir;
-    durable::create_dir_all(data_dir).map_err(|error| failed("make directory", data_dir)(io::Error::other(error)))?;
-    let lock = lock(data_dir)?;
+    durable::create_dir_all(data_dir)
+        .map_err(|error| file_error("make directory", data_dir)(io::Error::other(error)))?;
+    let lock = lock_data_dir(data_dir)?;
     // A waiting node has the directory of the log, and writes the log when it becomes a member.
     let log = data_dir.join("raft");
     if std::fs::read_dir(&log).is_ok_and(|mut files| files.next().is_none()) {
         // The directory of the log is the last, so that the next start completes what a crash interrupted.
         for path in [&config.state_dir, &data_dir.join("snap"), &data_dir.join("ballast"), &log] {
-            remove(path).map_err(failed("remove", path))?;
+            remove(path).map_err(file_error("remove", path))?;
         }
         tracing::info!("the unused storage of this host was deleted, because the host is not a member");
     }
@@ -48,7 +49,7 @@ mod tests {
             prezero_bytes: 0,
             tail_bytes_max: 1 << 20,
             payload_bytes_max: 1 << 20,
-            held_fds: Vec::new(),
+            held_state_dir_fds: Vec::new(),
         }
     }
 
@@ -70,7 +71,7 @@ mod tests {
             assert_eq!(is_there(), [true; 3]);
             let lock = discard_unused_storage(&config).unwrap();
             assert_eq!(is_there(), [is_member; 3]);
-            assert!(matches!(discard_unused_storage(&config), Err(OpenError::InUse { .. })));
+            assert!(matches!(discard_unused_storage(&config), Err(OpenError::DataDirInUse { .. })));
             drop(lock);
         }
     }

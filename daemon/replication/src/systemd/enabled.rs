@@ -4,12 +4,14 @@ use std::fs;
 use std::path::Path;
 
 /// Directories with the links that enable units.
-const DIRS: [&str; 4] = ["etc/systemd/system", "run/systemd/system", "usr/lib/systemd/system", "lib/systemd/system"];
+const UNIT_DIRS: [&str; 4] =
+    ["etc/systemd/system", "run/systemd/system", "usr/lib/systemd/system", "lib/systemd/system"];
 
 /// Returns whether a target below `root` wants this unit, and the unit is not masked.
 pub fn is_enabled(root: &Path, unit: &str) -> bool {
-    let is_masked = fs::read_link(root.join(DIRS[0]).join(unit)).is_ok_and(|target| target == Path::new("/dev/null"));
-    let entries = DIRS.iter().filter_map(|dir| fs::read_dir(root.join(dir)).ok()).flatten().flatten();
+    let is_masked =
+        fs::read_link(root.join(UNIT_DIRS[0]).join(unit)).is_ok_and(|target| target == Path::new("/dev/null"));
+    let entries = UNIT_DIRS.iter().filter_map(|dir| fs::read_dir(root.join(dir)).ok()).flatten().flatten();
     let mut wants = entries
         .map(|entry| entry.path())
         .filter(|path| path.extension().is_some_and(|kind| kind == "wants" || kind == "requires"));
@@ -24,7 +26,7 @@ mod tests {
     #[test]
     fn a_service_is_enabled_by_a_link_until_it_is_masked() {
         let root = tempfile::tempdir().unwrap();
-        let units = root.path().join(DIRS[0]);
+        let units = root.path().join(UNIT_DIRS[0]);
         fs::create_dir_all(units.join("multi-user.target.wants")).unwrap();
         let found = || is_enabled(root.path(), "consul.service");
         assert!(!found());

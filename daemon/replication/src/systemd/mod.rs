@@ -13,7 +13,7 @@ mod supervisor;
 
 pub use enabled::is_enabled;
 pub use own_port::open_port;
-pub use progress_monitor::Verdict;
-pub use pulse::{Pulse, WatchedThread};
+pub use progress_monitor::ThreadHealth;
+pub use pulse::{ProgressCounters, WatchedThread};
 pub use sockets::{PassedSockets, SocketsError};
-pub use supervisor::{Description, ReadyCondition, Supervisor};
+pub use supervisor::{ReadyCondition, Supervisor, UnitStatus};

@@ -19,35 +19,38 @@ pub(super) enum Message {
     Reloading,
     Stopping,
     /// The process is healthy. This resets the watchdog.
-    Alive,
+    FeedWatchdog,
     /// The process is stalled. This triggers the watchdog at once, instead of after its timeout.
-    Stalled,
+    TriggerWatchdog,
     /// The start or the stop takes at least this much longer from now.
-    Extend(Duration),
+    ExtendTimeout(Duration),
     /// Keep this descriptor for the next process under this name, and replace the one that was kept before.
     StoreFd(&'static str, OwnedFd),
 }
 
 /// Sends messages, if there is a service manager.
 #[derive(Debug)]
-pub(super) struct Notify {
-    has_manager: bool,
-    failed: bool,
+pub(super) struct Notifier {
+    has_service_manager: bool,
+    has_send_failed: bool,
 }
 
-impl Notify {
-    pub(super) fn from_env() -> Notify {
-        Notify { has_manager: std::env::var_os("NOTIFY_SOCKET").is_some_and(|path| !path.is_empty()), failed: false }
+impl Notifier {
+    pub(super) fn from_env() -> Notifier {
+        Notifier {
+            has_service_manager: std::env::var_os("NOTIFY_SOCKET").is_some_and(|path| !path.is_empty()),
+            has_send_failed: false,
+        }
     }
 
     /// Returns the interval in which the service manager expects messages, if its watchdog is enabled.
-    pub(super) fn watchdog() -> Option<Duration> {
+    pub(super) fn watchdog_interval() -> Option<Duration> {
         sd_notify::watchdog_enabled().filter(|every| !every.is_zero())
     }
 
     /// Sends a message. This may block if the service manager does not read, so threads with other work must not call it.
     pub(super) fn send(&mut self, message: &Message) {
-        if !self.has_manager {
+        if !self.has_service_manager {
             return;
         }
         let sent = match message {
@@ -58,18 +61,18 @@ impl Notify {
                 NotifyState::monotonic_usec_now().and_then(|since| sd_notify::notify(&[NotifyState::Reloading, since]))
             }
             Message::Stopping => sd_notify::notify(&[NotifyState::Stopping]),
-            Message::Alive => sd_notify::notify(&[NotifyState::Watchdog]),
-            Message::Stalled => sd_notify::notify(&[NotifyState::WatchdogTrigger]),
-            Message::Extend(by) => {
+            Message::FeedWatchdog => sd_notify::notify(&[NotifyState::Watchdog]),
+            Message::TriggerWatchdog => sd_notify::notify(&[NotifyState::WatchdogTrigger]),
+            Message::ExtendTimeout(by) => {
                 let micros = u32::try_from(by.as_micros()).unwrap_or(u32::MAX);
                 sd_notify::notify(&[NotifyState::ExtendTimeoutUsec(micros)])
             }
             Message::StoreFd(name, fd) => store_fd(name, fd),
         };
         match sent {
-            Ok(()) => self.failed = false,
-            Err(error) if !self.failed => {
-                self.failed = true;
+            Ok(()) => self.has_send_failed = false,
+            Err(error) if !self.has_send_failed => {
+                self.has_send_failed = true;
                 tracing::warn!(%error, "cannot report the state of this node to the service manager");
             }
             Err(_) => {}

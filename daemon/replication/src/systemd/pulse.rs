@@ -15,97 +15,97 @@ const CURRENT_SPEED_WINDOW: Duration = Duration::from_secs(2);
 
 /// Counters that the callers of a thread and the thread itself update. They are cheap: a few atomics, and a lock that is rarely shared.
 #[derive(Debug)]
-pub struct Pulse {
+pub struct ProgressCounters {
     name: &'static str,
     /// The thread id in the kernel; 0: the pulse does not belong to a single thread.
-    thread: AtomicI32,
-    requested: AtomicU64,
-    done: AtomicU64,
-    writes: Mutex<Writes>,
-    retired: AtomicBool,
+    thread_id: AtomicI32,
+    received_requests: AtomicU64,
+    count_completed: AtomicU64,
+    write_times: Mutex<WriteTimes>,
+    has_exited: AtomicBool,
 }
 
 /// The durations of a thread's writes.
 #[derive(Debug, Default)]
-struct Writes {
+struct WriteTimes {
     /// The beginning of the write in progress.
-    began: Option<Instant>,
+    current_began_at: Option<Instant>,
     /// The slowest write within [`SLOW_WRITE_WINDOW`].
-    slowest: Option<Write>,
+    slowest_recent: Option<TimedWrite>,
     /// The slowest write within [`CURRENT_SPEED_WINDOW`].
-    slowest_now: Option<Write>,
+    slowest_last_2s: Option<TimedWrite>,
     /// Without the last write, a disk that is always slow would seem fast whenever its slowest write is forgotten.
-    last: Option<Write>,
+    last: Option<TimedWrite>,
 }
 
 /// The duration of a write, and its end.
-type Write = (Duration, Instant);
+type TimedWrite = (Duration, Instant);
 
-impl Writes {
-    fn end(&mut self, now: Instant) {
-        self.last = Some((self.waited(now), now));
-        self.slowest = self.slowest_within(self.slowest, SLOW_WRITE_WINDOW, now);
-        self.slowest_now = self.slowest_within(self.slowest_now, CURRENT_SPEED_WINDOW, now);
-        self.began = None;
+impl WriteTimes {
+    fn finish_write(&mut self, now: Instant) {
+        self.last = Some((self.current_write_time(now), now));
+        self.slowest_recent = self.slowest_within(self.slowest_recent, SLOW_WRITE_WINDOW, now);
+        self.slowest_last_2s = self.slowest_within(self.slowest_last_2s, CURRENT_SPEED_WINDOW, now);
+        self.current_began_at = None;
     }
 
-    fn waited(&self, now: Instant) -> Duration {
-        self.began.map_or(Duration::ZERO, |began| now.duration_since(began))
+    fn current_write_time(&self, now: Instant) -> Duration {
+        self.current_began_at.map_or(Duration::ZERO, |began| now.duration_since(began))
     }
 
-    fn slowest(&self, now: Instant) -> Duration {
-        self.slowest_within(self.slowest, SLOW_WRITE_WINDOW, now)
+    fn slowest_recent(&self, now: Instant) -> Duration {
+        self.slowest_within(self.slowest_recent, SLOW_WRITE_WINDOW, now)
             .map_or(Duration::ZERO, |(took, _)| took)
-            .max(self.waited(now))
+            .max(self.current_write_time(now))
     }
 
-    fn slowest_now(&self, now: Instant) -> Duration {
-        self.slowest_within(self.slowest_now, CURRENT_SPEED_WINDOW, now)
+    fn slowest_last_2s(&self, now: Instant) -> Duration {
+        self.slowest_within(self.slowest_last_2s, CURRENT_SPEED_WINDOW, now)
             .map_or(Duration::ZERO, |(took, _)| took)
-            .max(self.waited(now))
+            .max(self.current_write_time(now))
     }
 
     /// Returns the slower one of `kept` and the last write, among those that have ended within `period`.
-    fn slowest_within(&self, kept: Option<Write>, period: Duration, now: Instant) -> Option<Write> {
+    fn slowest_within(&self, kept: Option<TimedWrite>, period: Duration, now: Instant) -> Option<TimedWrite> {
         [kept, self.last].into_iter().flatten().filter(|(_, ended)| now.duration_since(*ended) < period).max()
     }
 }
 
 /// A pulse, with a function that gives its thread a request without an effect.
 pub struct WatchedThread {
-    pub pulse: Arc<Pulse>,
+    pub progress: Arc<ProgressCounters>,
     /// Called when there is no pending request. It must not block.
-    pub poke: Box<dyn Fn() + Send + Sync>,
+    pub send_probe: Box<dyn Fn() + Send + Sync>,
 }
 
 /// The values of a pulse at one point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Sample {
-    pub(super) requested: u64,
-    pub(super) done: u64,
+pub(super) struct ThreadProgress {
+    pub(super) received_requests: u64,
+    pub(super) completed_requests: u64,
     /// Whether the thread has announced that it waits for a disk.
-    pub(super) in_io: bool,
-    pub(super) thread: Option<Thread>,
+    pub(super) waits_for_disk: bool,
+    pub(super) kernel_status: Option<KernelThreadStatus>,
 }
 
 /// A thread as the kernel reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Thread {
+pub(super) struct KernelThreadStatus {
     /// `R`: running, `S`: sleeping, `D`: waiting for a disk, `T` and `t`: stopped.
     pub(super) state: char,
     /// The number of context switches away from a processor.
-    pub(super) switches: u64,
+    pub(super) context_switches: u64,
 }
 
-impl Pulse {
-    pub fn new(name: &'static str) -> Arc<Pulse> {
-        Arc::new(Pulse {
+impl ProgressCounters {
+    pub fn new(name: &'static str) -> Arc<ProgressCounters> {
+        Arc::new(ProgressCounters {
             name,
-            thread: AtomicI32::new(0),
-            requested: AtomicU64::new(0),
-            done: AtomicU64::new(0),
-            writes: Mutex::default(),
-            retired: AtomicBool::new(false),
+            thread_id: AtomicI32::new(0),
+            received_requests: AtomicU64::new(0),
+            count_completed: AtomicU64::new(0),
+            write_times: Mutex::default(),
+            has_exited: AtomicBool::new(false),
         })
     }
 
@@ -115,92 +115,99 @@ impl Pulse {
 
     /// Declares the calling thread as the owner of this pulse.
     pub fn bind_thread(&self) {
-        self.thread.store(gettid().as_raw_nonzero().get(), Ordering::Relaxed);
+        self.thread_id.store(gettid().as_raw_nonzero().get(), Ordering::Relaxed);
     }
 
     /// Counts a new request.
     pub fn count_request(&self) {
-        self.requested.fetch_add(1, Ordering::Relaxed);
+        self.received_requests.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts completed requests.
-    pub fn done(&self, count: u64) {
-        self.done.fetch_add(count, Ordering::Relaxed);
+    pub fn count_completed(&self, count: u64) {
+        self.count_completed.fetch_add(count, Ordering::Relaxed);
     }
 
     /// Reports that the thread repeats an attempt that a full disk refused. It does not hang, however long the disk stays full.
     pub fn record_retry(&self) {
         self.count_request();
-        self.done(1);
+        self.count_completed(1);
     }
 
     /// Runs `work`, and announces that the thread waits for a disk meanwhile.
-    pub fn io<T>(&self, work: impl FnOnce() -> T) -> T {
-        lock(&self.writes).began = Some(Instant::now());
+    pub fn track_disk_io<T>(&self, work: impl FnOnce() -> T) -> T {
+        lock(&self.write_times).current_began_at = Some(Instant::now());
         let result = work();
-        lock(&self.writes).end(Instant::now());
+        lock(&self.write_times).finish_write(Instant::now());
         result
     }
 
     /// Returns how long the write in progress has taken so far; zero if there is none.
-    pub fn waited(&self) -> Duration {
-        lock(&self.writes).waited(Instant::now())
+    pub fn current_write_time(&self) -> Duration {
+        lock(&self.write_times).current_write_time(Instant::now())
     }
 
     /// Returns the duration of the slowest recent write, including the one in progress.
-    pub fn slowest(&self) -> Duration {
-        lock(&self.writes).slowest(Instant::now())
+    pub fn slowest_recent_write(&self) -> Duration {
+        lock(&self.write_times).slowest_recent(Instant::now())
     }
 
     /// Returns the duration of the slowest write in the last two seconds, so that a disk that has recovered counts as fast.
-    pub fn slowest_now(&self) -> Duration {
-        lock(&self.writes).slowest_now(Instant::now())
+    pub fn slowest_write_last_2s(&self) -> Duration {
+        lock(&self.write_times).slowest_last_2s(Instant::now())
     }
 
     /// Returns the duration of the last completed write; zero if there was none recently.
-    pub fn last_write(&self) -> Duration {
-        lock(&self.writes)
+    pub fn last_write_time(&self) -> Duration {
+        lock(&self.write_times)
             .slowest_within(None, SLOW_WRITE_WINDOW, Instant::now())
             .map_or(Duration::ZERO, |(took, _)| took)
     }
 
     /// Returns whether the thread runs or waits for a processor. Then a long write is not the fault of the disk.
     pub fn is_running(&self) -> bool {
-        self.sample().thread.is_some_and(|thread| thread.state == 'R')
+        self.sample().kernel_status.is_some_and(|thread| thread.state == 'R')
     }
 
     /// Declares that the thread has ended normally, so that no more progress is expected.
-    pub fn retire(&self) {
-        self.retired.store(true, Ordering::Relaxed);
+    pub fn mark_exited(&self) {
+        self.has_exited.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn is_retired(&self) -> bool {
-        self.retired.load(Ordering::Relaxed)
+    pub(super) fn has_exited(&self) -> bool {
+        self.has_exited.load(Ordering::Relaxed)
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.done.load(Ordering::Relaxed) >= self.requested.load(Ordering::Relaxed)
+        self.count_completed.load(Ordering::Relaxed) >= self.received_requests.load(Ordering::Relaxed)
     }
 
-    pub(super) fn sample(&self) -> Sample {
+    pub(super) fn sample(&self) -> ThreadProgress {
         // In this order: a request that arrives in between is not counted until the next sample.
-        let requested = self.requested.load(Ordering::Relaxed);
-        let done = self.done.load(Ordering::Relaxed);
-        let thread = match self.thread.load(Ordering::Relaxed) {
+        let received_requests = self.received_requests.load(Ordering::Relaxed);
+        let completed_requests = self.count_completed.load(Ordering::Relaxed);
+        let kernel_status = match self.thread_id.load(Ordering::Relaxed) {
             0 => None,
-            id => fs::read_to_string(format!("/proc/self/task/{id}/status")).ok().and_then(|text| Thread::parse(&text)),
+            id => fs::read_to_string(format!("/proc/self/task/{id}/status"))
+                .ok()
+                .and_then(|text| KernelThreadStatus::parse(&text)),
         };
-        Sample { requested, done, in_io: lock(&self.writes).began.is_some(), thread }
+        ThreadProgress {
+            received_requests,
+            completed_requests,
+            waits_for_disk: lock(&self.write_times).current_began_at.is_some(),
+            kernel_status,
+        }
     }
 }
 
-impl Thread {
-    fn parse(status: &str) -> Option<Thread> {
+impl KernelThreadStatus {
+    fn parse(status: &str) -> Option<KernelThreadStatus> {
         let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
         let switches = |name| field(name)?.parse::<u64>().ok();
-        Some(Thread {
+        Some(KernelThreadStatus {
             state: field("State:")?.chars().next()?,
-            switches: switches("voluntary_ctxt_switches:")? + switches("nonvoluntary_ctxt_switches:")?,
+            context_switches: switches("voluntary_ctxt_switches:")? + switches("nonvoluntary_ctxt_switches:")?,
         })
     }
 
@@ -209,7 +216,7 @@ impl Thread {
         let Ok(tasks) = fs::read_dir("/proc/self/task") else { return false };
         let waits = |task: fs::DirEntry| {
             let status = fs::read_to_string(task.path().join("status")).ok()?;
-            Thread::parse(&status).map(|thread| thread.state == 'D')
+            KernelThreadStatus::parse(&status).map(|thread| thread.state == 'D')
         };
         tasks.flatten().any(|task| waits(task) == Some(true))
     }
@@ -221,15 +228,15 @@ mod tests {
 
     #[test]
     fn the_state_of_the_thread_comes_from_the_kernel() {
-        let pulse = Pulse::new("test");
-        assert_eq!(pulse.sample().thread, None);
+        let pulse = ProgressCounters::new("test");
+        assert_eq!(pulse.sample().kernel_status, None);
         pulse.bind_thread();
         pulse.count_request();
         let sample = pulse.sample();
-        assert_eq!((sample.requested, sample.done, sample.in_io), (1, 0, false));
-        assert_eq!(sample.thread.unwrap().state, 'R');
-        assert!(pulse.io(|| pulse.sample().in_io) && !pulse.sample().in_io);
-        pulse.done(1);
+        assert_eq!((sample.received_requests, sample.completed_requests, sample.waits_for_disk), (1, 0, false));
+        assert_eq!(sample.kernel_status.unwrap().state, 'R');
+        assert!(pulse.track_disk_io(|| pulse.sample().waits_for_disk) && !pulse.sample().waits_for_disk);
+        pulse.count_completed(1);
         assert!(pulse.is_idle());
     }
 
@@ -237,21 +244,21 @@ mod tests {
     fn a_slow_write_counts_while_it_lasts_and_for_a_while_afterwards() {
         let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);
-        let mut writes = Writes { began: Some(at(0)), ..Writes::default() };
-        assert_eq!((writes.waited(at(3)).as_secs(), writes.slowest(at(3)).as_secs()), (3, 3));
-        writes.end(at(4));
-        writes.began = Some(at(5));
-        writes.end(at(6));
-        assert_eq!([7, 8].map(|s| writes.slowest_now(at(s)).as_secs()), [1, 0]);
-        assert_eq!((writes.waited(at(33)).as_secs(), writes.slowest(at(33)).as_secs()), (0, 4));
-        assert_eq!(writes.slowest(at(34)).as_secs(), 1, "the last write still counts");
-        assert_eq!(writes.slowest(at(36)), Duration::ZERO);
+        let mut writes = WriteTimes { current_began_at: Some(at(0)), ..WriteTimes::default() };
+        assert_eq!((writes.current_write_time(at(3)).as_secs(), writes.slowest_recent(at(3)).as_secs()), (3, 3));
+        writes.finish_write(at(4));
+        writes.current_began_at = Some(at(5));
+        writes.finish_write(at(6));
+        assert_eq!([7, 8].map(|s| writes.slowest_last_2s(at(s)).as_secs()), [1, 0]);
+        assert_eq!((writes.current_write_time(at(33)).as_secs(), writes.slowest_recent(at(33)).as_secs()), (0, 4));
+        assert_eq!(writes.slowest_recent(at(34)).as_secs(), 1, "the last write still counts");
+        assert_eq!(writes.slowest_recent(at(36)), Duration::ZERO);
     }
 
     #[test]
     fn voluntary_and_involuntary_context_switches_are_counted() {
         let text = "Name:\ta\nState:\tD (disk sleep)\nvoluntary_ctxt_switches:\t7\nnonvoluntary_ctxt_switches:\t3\n";
-        assert_eq!(Thread::parse(text), Some(Thread { state: 'D', switches: 10 }));
-        assert_eq!(Thread::parse("State:\tR\n"), None);
+        assert_eq!(KernelThreadStatus::parse(text), Some(KernelThreadStatus { state: 'D', context_switches: 10 }));
+        assert_eq!(KernelThreadStatus::parse("State:\tR\n"), None);
     }
 }

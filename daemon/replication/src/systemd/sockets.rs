@@ -48,16 +48,18 @@ impl fmt::Display for Kind {
 #[derive(Debug, thiserror::Error)]
 pub enum SocketsError {
     #[error("read LISTEN_FDS and LISTEN_FDNAMES")]
-    Environment {
+    ReadEnvironment {
         #[source]
         source: io::Error,
     },
-    #[error("socket {name:?} was passed, but this version supports only {known}; set FileDescriptorName= in its unit")]
-    Unknown { name: String, known: String },
+    #[error(
+        "socket {name:?} was passed, but this version supports only {known_names}; set FileDescriptorName= in its unit"
+    )]
+    UnknownName { name: String, known_names: String },
     #[error("socket {name:?} is {found}, but has to be {wanted}; correct Listen…= in its unit")]
     WrongKind { name: String, found: String, wanted: String },
     #[error("make socket {name:?} non-blocking")]
-    NonBlocking {
+    SetNonBlocking {
         name: String,
         #[source]
         source: io::Error,
@@ -65,13 +67,13 @@ pub enum SocketsError {
 }
 
 /// Whether the descriptors were taken. This process owns and closes them, so they must not be taken twice.
-static TAKEN: AtomicBool = AtomicBool::new(false);
+static ARE_FDS_TAKEN: AtomicBool = AtomicBool::new(false);
 
 impl PassedSockets {
     /// Returns the passed sockets, or nothing if this is called again. Child processes do not inherit them from now on.
     pub fn take() -> Result<PassedSockets, SocketsError> {
-        let environment = |source| SocketsError::Environment { source };
-        if TAKEN.swap(true, Ordering::SeqCst) {
+        let environment = |source| SocketsError::ReadEnvironment { source };
+        if ARE_FDS_TAKEN.swap(true, Ordering::SeqCst) {
             return Ok(PassedSockets::default());
         }
         let mut sockets = Vec::new();
@@ -80,7 +82,7 @@ impl PassedSockets {
             // close-on-exec just now proved that it is open), and TAKEN prevents a second owner.
             #[expect(unsafe_code, reason = "a number from the environment becomes a descriptor that is owned")]
             let fd = unsafe { OwnedFd::from_raw_fd(raw) };
-            sockets.push(Socket { name, kind: kind(&fd), fd });
+            sockets.push(Socket { name, kind: socket_kind_of(&fd), fd });
         }
         Ok(PassedSockets { sockets })
     }
@@ -88,36 +90,36 @@ impl PassedSockets {
     /// Returns an error if a socket has a name that is not in this list.
     pub fn check_names(&self, names: &[&str]) -> Result<(), SocketsError> {
         match self.sockets.iter().find(|socket| !names.contains(&socket.name.as_str())) {
-            Some(socket) => Err(SocketsError::Unknown { name: socket.name.clone(), known: names.join(", ") }),
+            Some(socket) => Err(SocketsError::UnknownName { name: socket.name.clone(), known_names: names.join(", ") }),
             None => Ok(()),
         }
     }
 
     /// Takes the TCP listeners with this name.
-    pub fn tcp(&mut self, name: &str) -> Result<Vec<TcpListener>, SocketsError> {
+    pub fn take_tcp(&mut self, name: &str) -> Result<Vec<TcpListener>, SocketsError> {
         let sockets = self.take_named(name, Kind::Tcp)?;
         let listeners = sockets.into_iter().map(TcpListener::from);
-        listeners.map(|listener| non_blocking(name, listener, TcpListener::set_nonblocking)).collect()
+        listeners.map(|listener| make_non_blocking(name, listener, TcpListener::set_nonblocking)).collect()
     }
 
     /// Takes the UDP sockets with this name. There may be listeners with the same name.
-    pub fn udp(&mut self, name: &str) -> Result<Vec<UdpSocket>, SocketsError> {
+    pub fn take_udp(&mut self, name: &str) -> Result<Vec<UdpSocket>, SocketsError> {
         let is_wanted = |socket: &Socket| socket.name == name && socket.kind == Kind::Udp;
         let (wanted, others) = std::mem::take(&mut self.sockets).into_iter().partition(is_wanted);
         self.sockets = others;
         let sockets = Vec::into_iter(wanted).map(|socket: Socket| UdpSocket::from(socket.fd));
-        sockets.map(|socket| non_blocking(name, socket, UdpSocket::set_nonblocking)).collect()
+        sockets.map(|socket| make_non_blocking(name, socket, UdpSocket::set_nonblocking)).collect()
     }
 
     /// Takes the unix listeners with this name.
-    pub fn unix(&mut self, name: &str) -> Result<Vec<UnixListener>, SocketsError> {
+    pub fn take_unix(&mut self, name: &str) -> Result<Vec<UnixListener>, SocketsError> {
         let sockets = self.take_named(name, Kind::Unix)?;
         let listeners = sockets.into_iter().map(UnixListener::from);
-        listeners.map(|listener| non_blocking(name, listener, UnixListener::set_nonblocking)).collect()
+        listeners.map(|listener| make_non_blocking(name, listener, UnixListener::set_nonblocking)).collect()
     }
 
     /// Takes the descriptors that an earlier process of this service stored under this name.
-    pub fn stored_fds(&mut self, name: &str) -> Result<Vec<OwnedFd>, SocketsError> {
+    pub fn take_stored_fds(&mut self, name: &str) -> Result<Vec<OwnedFd>, SocketsError> {
         self.take_named(name, Kind::Other)
     }
 
@@ -142,13 +144,13 @@ impl PassedSockets {
     }
 }
 
-fn non_blocking<L>(name: &str, listener: L, set: fn(&L, bool) -> io::Result<()>) -> Result<L, SocketsError> {
-    set(&listener, true).map_err(|source| SocketsError::NonBlocking { name: name.to_owned(), source })?;
+fn make_non_blocking<L>(name: &str, listener: L, set: fn(&L, bool) -> io::Result<()>) -> Result<L, SocketsError> {
+    set(&listener, true).map_err(|source| SocketsError::SetNonBlocking { name: name.to_owned(), source })?;
     Ok(listener)
 }
 
 /// Returns the type of a descriptor. `Other` includes descriptors that are not sockets.
-fn kind(fd: impl AsFd) -> Kind {
+fn socket_kind_of(fd: impl AsFd) -> Kind {
     let listens = sockopt::socket_acceptconn(&fd).unwrap_or(false);
     let family = sockopt::socket_domain(&fd);
     let is_inet = matches!(family, Ok(AddressFamily::INET | AddressFamily::INET6));
@@ -166,8 +168,8 @@ mod tests {
     use std::net::TcpStream;
     use std::os::unix::net::UnixDatagram;
 
-    fn passed(sockets: Vec<(&str, OwnedFd)>) -> PassedSockets {
-        let of = |(name, fd): (&str, OwnedFd)| Socket { name: name.to_owned(), kind: kind(&fd), fd };
+    fn passed_sockets(sockets: Vec<(&str, OwnedFd)>) -> PassedSockets {
+        let of = |(name, fd): (&str, OwnedFd)| Socket { name: name.to_owned(), kind: socket_kind_of(&fd), fd };
         PassedSockets { sockets: sockets.into_iter().map(of).collect() }
     }
 
@@ -178,13 +180,17 @@ mod tests {
         let six = TcpListener::bind("[::1]:0");
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         let unix = UnixListener::bind(dir.path().join("s")).unwrap();
-        assert_eq!(kind(&tcp), Kind::Tcp);
-        assert_eq!(six.map_or(Kind::Tcp, |six| kind(&six)), Kind::Tcp);
-        assert_eq!(kind(&udp), Kind::Udp);
-        assert_eq!(kind(&unix), Kind::Unix);
-        assert_eq!(kind(UnixDatagram::unbound().unwrap()), Kind::Other);
-        assert_eq!(kind(TcpStream::connect(tcp.local_addr().unwrap()).unwrap()), Kind::Other, "it does not listen");
-        assert_eq!(kind(std::fs::File::open("/dev/null").unwrap()), Kind::Other);
+        assert_eq!(socket_kind_of(&tcp), Kind::Tcp);
+        assert_eq!(six.map_or(Kind::Tcp, |six| socket_kind_of(&six)), Kind::Tcp);
+        assert_eq!(socket_kind_of(&udp), Kind::Udp);
+        assert_eq!(socket_kind_of(&unix), Kind::Unix);
+        assert_eq!(socket_kind_of(UnixDatagram::unbound().unwrap()), Kind::Other);
+        assert_eq!(
+            socket_kind_of(TcpStream::connect(tcp.local_addr().unwrap()).unwrap()),
+            Kind::Other,
+            "it does not listen"
+        );
+        assert_eq!(socket_kind_of(std::fs::File::open("/dev/null").unwrap()), Kind::Other);
     }
 
     #[test]
@@ -195,7 +201,7 @@ mod tests {
         let of_b = b.local_addr().unwrap();
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         let unix = UnixListener::bind(dir.path().join("s")).unwrap();
-        let mut passed = passed(vec![
+        let mut passed = passed_sockets(vec![
             ("dns", tcp().into()),
             ("http", a.into()),
             ("admin", unix.into()),
@@ -203,22 +209,22 @@ mod tests {
             ("http", b.into()),
         ]);
         passed.check_names(&["http", "rpc", "dns", "admin"]).unwrap();
-        let http = passed.tcp("http").unwrap();
+        let http = passed.take_tcp("http").unwrap();
         assert_eq!((http.len(), http[1].local_addr().unwrap()), (2, of_b));
         assert_eq!(http[0].accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
-        assert!(passed.tcp("rpc").unwrap().is_empty());
-        assert_eq!(passed.unix("admin").unwrap().len(), 1);
-        assert_eq!(passed.udp("dns").unwrap().len(), 1);
+        assert!(passed.take_tcp("rpc").unwrap().is_empty());
+        assert_eq!(passed.take_unix("admin").unwrap().len(), 1);
+        assert_eq!(passed.take_udp("dns").unwrap().len(), 1);
         assert_eq!((passed.close("dns"), passed.sockets.len()), (1, 0));
     }
 
     #[test]
     fn a_socket_with_an_unknown_name_or_the_wrong_kind_is_refused() {
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let mut passed = passed(vec![("http", udp.into())]);
+        let mut passed = passed_sockets(vec![("http", udp.into())]);
         let error = passed.check_names(&["rpc", "admin"]).unwrap_err().to_string();
         assert!(error.contains("\"http\"") && error.contains("rpc, admin") && error.contains("FileDescriptorName="));
-        let error = passed.tcp("http").unwrap_err().to_string();
+        let error = passed.take_tcp("http").unwrap_err().to_string();
         assert!(error.contains("is a UDP socket, but has to be a listening TCP socket"), "{error}");
     }
 }

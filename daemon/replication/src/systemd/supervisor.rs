@@ -4,9 +4,9 @@
 //! The thread is independent of all runtimes, because it monitors them, and because a service manager that does not read must not
 //! block other work. Without a service manager it still monitors the node, and reports only to the log and the metrics.
 
-use super::notify::{Message, Notify};
-use super::progress_monitor::{ProgressMonitor, Verdict};
-use super::pulse::{Thread, WatchedThread};
+use super::notify::{Message, Notifier};
+use super::progress_monitor::{ProgressMonitor, ThreadHealth};
+use super::pulse::{KernelThreadStatus, WatchedThread};
 use konsul_api::sync::lock;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -25,39 +25,39 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Description {
+pub struct UnitStatus {
     /// A status text of one line.
-    pub status: String,
+    pub text: String,
     /// A counter that grows while the start makes progress.
-    pub progress: u64,
+    pub startup_progress: u64,
     /// Whether the start waits for other nodes, so that it may take any time.
-    pub waits_for_others: bool,
+    pub waits_for_other_nodes: bool,
 }
 
-type Describe = Box<dyn Fn() -> Description + Send>;
-type Observe = Box<dyn FnMut(&'static str, Verdict) + Send>;
+type StatusProvider = Box<dyn Fn() -> UnitStatus + Send>;
+type HealthObserver = Box<dyn FnMut(&'static str, ThreadHealth) + Send>;
 
 /// The handle of the thread, which ends when the last handle is dropped.
 #[derive(Clone)]
 pub struct Supervisor {
     commands: mpsc::Sender<Command>,
-    shared: Arc<Shared>,
+    shared: Arc<SupervisorState>,
 }
 
 /// A condition for a ready node. If it is dropped early, for example because of an error, the condition is never met.
 #[must_use]
 pub struct ReadyCondition {
-    what: &'static str,
+    name: &'static str,
     supervisor: Supervisor,
 }
 
 #[derive(Default)]
-struct Shared {
-    watched: Mutex<Vec<(WatchedThread, ProgressMonitor)>>,
-    describe: Mutex<Option<Describe>>,
-    observe: Mutex<Option<Observe>>,
+struct SupervisorState {
+    lock_watched_threads: Mutex<Vec<(WatchedThread, ProgressMonitor)>>,
+    unit_status: Mutex<Option<StatusProvider>>,
+    report_health: Mutex<Option<HealthObserver>>,
     /// The conditions that are not met yet; `None`: the node has been reported as ready.
-    unmet: Mutex<Option<Vec<&'static str>>>,
+    lock_unmet_conditions: Mutex<Option<Vec<&'static str>>>,
 }
 
 enum Command {
@@ -66,25 +66,25 @@ enum Command {
     Reloading,
     Reloaded,
     Stopping,
-    Check,
+    CheckNow,
 }
 
-impl Shared {
-    fn watched(&self) -> MutexGuard<'_, Vec<(WatchedThread, ProgressMonitor)>> {
-        lock(&self.watched)
+impl SupervisorState {
+    fn lock_watched_threads(&self) -> MutexGuard<'_, Vec<(WatchedThread, ProgressMonitor)>> {
+        lock(&self.lock_watched_threads)
     }
 
-    fn unmet(&self) -> MutexGuard<'_, Option<Vec<&'static str>>> {
-        lock(&self.unmet)
+    fn lock_unmet_conditions(&self) -> MutexGuard<'_, Option<Vec<&'static str>>> {
+        lock(&self.lock_unmet_conditions)
     }
 
-    fn describe(&self) -> Description {
-        let describe = lock(&self.describe);
+    fn unit_status(&self) -> UnitStatus {
+        let describe = lock(&self.unit_status);
         describe.as_ref().map(|describe| describe()).unwrap_or_default()
     }
 
-    fn observe(&self, name: &'static str, verdict: Verdict) {
-        if let Some(observe) = lock(&self.observe).as_mut() {
+    fn report_health(&self, name: &'static str, verdict: ThreadHealth) {
+        if let Some(observe) = lock(&self.report_health).as_mut() {
             observe(name, verdict);
         }
     }
@@ -93,53 +93,53 @@ impl Shared {
 impl Supervisor {
     /// Starts the thread. `conditions` names the conditions for a ready node. The latches are returned in the same order.
     pub fn start<const N: usize>(conditions: [&'static str; N]) -> io::Result<(Supervisor, [ReadyCondition; N])> {
-        let shared = Arc::new(Shared::default());
-        *shared.unmet() = Some(conditions.to_vec());
+        let shared = Arc::new(SupervisorState::default());
+        *shared.lock_unmet_conditions() = Some(conditions.to_vec());
         let (commands, queue) = mpsc::channel();
         let supervisor = Supervisor { commands, shared: Arc::clone(&shared) };
-        let watchdog = Notify::watchdog();
+        let watchdog_interval = Notifier::watchdog_interval();
         let desk = SupervisorThread {
             shared,
-            notify: Notify::from_env(),
-            watchdog,
+            notifier: Notifier::from_env(),
+            watchdog_interval,
             watchdog_fed_at: None,
             phase: Phase::Starting { progress: 0 },
             last_status: (String::new(), None),
-            stalled: false,
+            is_stalled: false,
         };
-        let look = watchdog.map_or(POLL_INTERVAL, |every| POLL_INTERVAL.min(every / 6));
+        let look = watchdog_interval.map_or(POLL_INTERVAL, |every| POLL_INTERVAL.min(every / 6));
         std::thread::Builder::new().name("supervisor".to_owned()).spawn(move || desk.run(&queue, look))?;
-        let latches = conditions.map(|what| ReadyCondition { what, supervisor: supervisor.clone() });
+        let latches = conditions.map(|name| ReadyCondition { name, supervisor: supervisor.clone() });
         Ok((supervisor, latches))
     }
 
     /// Sets the function that describes the node.
-    pub fn describe(&self, describe: impl Fn() -> Description + Send + 'static) {
-        *lock(&self.shared.describe) = Some(Box::new(describe));
-        self.send(Command::Check);
+    pub fn set_status_provider(&self, describe: impl Fn() -> UnitStatus + Send + 'static) {
+        *lock(&self.shared.unit_status) = Some(Box::new(describe));
+        self.send(Command::CheckNow);
     }
 
     /// Sets a function that also receives each verdict.
-    pub fn observe(&self, observe: impl FnMut(&'static str, Verdict) + Send + 'static) {
-        *lock(&self.shared.observe) = Some(Box::new(observe));
+    pub fn set_health_observer(&self, observe: impl FnMut(&'static str, ThreadHealth) + Send + 'static) {
+        *lock(&self.shared.report_health) = Some(Box::new(observe));
     }
 
     /// Starts to monitor the progress of this thread.
     pub fn watch(&self, watched: WatchedThread) {
-        let bound = Notify::watchdog().map_or(STALL_TIMEOUT, |every| every / 2);
-        self.shared.watched().push((watched, ProgressMonitor::new(bound, Instant::now())));
+        let bound = Notifier::watchdog_interval().map_or(STALL_TIMEOUT, |every| every / 2);
+        self.shared.lock_watched_threads().push((watched, ProgressMonitor::new(bound, Instant::now())));
     }
 
     /// Reports the node as ready although some conditions are not met, because it waits for an operator.
-    pub fn ready_for_operator(&self) {
-        if self.shared.unmet().take().is_some() {
+    pub fn force_ready_for_operator(&self) {
+        if self.shared.lock_unmet_conditions().take().is_some() {
             self.send(Command::Ready);
         }
     }
 
     /// Returns whether the node has been reported as ready.
     pub fn is_ready(&self) -> bool {
-        self.shared.unmet().is_none()
+        self.shared.lock_unmet_conditions().is_none()
     }
 
     /// Asks the service manager to keep this descriptor until the service is stopped, and to pass it to the next process under this
@@ -149,17 +149,17 @@ impl Supervisor {
     }
 
     /// Reports that the configuration is being reloaded.
-    pub fn reloading(&self) {
+    pub fn report_reloading(&self) {
         self.send(Command::Reloading);
     }
 
     /// Reports that the reload is complete.
-    pub fn reloaded(&self) {
+    pub fn report_reloaded(&self) {
         self.send(Command::Reloaded);
     }
 
     /// Reports that the node is stopping.
-    pub fn stopping(&self) {
+    pub fn report_stopping(&self) {
         self.send(Command::Stopping);
     }
 
@@ -169,7 +169,7 @@ impl Supervisor {
     }
 
     fn mark_met(&self, what: &'static str) {
-        let mut missing = self.shared.unmet();
+        let mut missing = self.shared.lock_unmet_conditions();
         let Some(conditions) = missing.as_mut() else { return };
         conditions.retain(|condition| *condition != what);
         if conditions.is_empty() {
@@ -181,7 +181,7 @@ impl Supervisor {
 
 impl ReadyCondition {
     pub fn mark_met(self) {
-        self.supervisor.mark_met(self.what);
+        self.supervisor.mark_met(self.name);
     }
 }
 
@@ -194,15 +194,15 @@ enum Phase {
 
 /// The state of the thread.
 struct SupervisorThread {
-    shared: Arc<Shared>,
-    notify: Notify,
-    watchdog: Option<Duration>,
+    shared: Arc<SupervisorState>,
+    notifier: Notifier,
+    watchdog_interval: Option<Duration>,
     /// When the watchdog was last reset.
     watchdog_fed_at: Option<Instant>,
     phase: Phase,
     /// The status that was last sent, and the time.
     last_status: (String, Option<Instant>),
-    stalled: bool,
+    is_stalled: bool,
 }
 
 impl SupervisorThread {
@@ -222,69 +222,69 @@ impl SupervisorThread {
 
     fn handle(&mut self, order: Command) {
         match order {
-            Command::StoreFd(name, fd) => self.notify.send(&Message::StoreFd(name, fd)),
+            Command::StoreFd(name, fd) => self.notifier.send(&Message::StoreFd(name, fd)),
             Command::Ready if self.phase != Phase::Stopping => {
                 self.phase = Phase::Serving;
                 self.check();
-                self.notify.send(&Message::Ready);
+                self.notifier.send(&Message::Ready);
             }
             Command::Ready => {}
             // The service manager would interpret the end of a reload as the end of the start. During the start or the stop it
             // expects no reload messages, so none are sent.
-            Command::Reloading if self.phase == Phase::Serving => self.notify.send(&Message::Reloading),
-            Command::Reloaded if self.phase == Phase::Serving => self.notify.send(&Message::Ready),
+            Command::Reloading if self.phase == Phase::Serving => self.notifier.send(&Message::Reloading),
+            Command::Reloaded if self.phase == Phase::Serving => self.notifier.send(&Message::Ready),
             Command::Reloading | Command::Reloaded => {}
             Command::Stopping => {
                 self.phase = Phase::Stopping;
-                self.notify.send(&Message::Stopping);
+                self.notifier.send(&Message::Stopping);
                 self.check();
             }
-            Command::Check => self.check(),
+            Command::CheckNow => self.check(),
         }
     }
 
     fn check(&mut self) {
         let now = Instant::now();
-        let (alive, trouble) = self.check_pulses(now);
-        let Description { status, progress, waits_for_others } = self.shared.describe();
+        let (alive, trouble) = self.check_threads(now);
+        let UnitStatus { text, startup_progress, waits_for_other_nodes } = self.shared.unit_status();
         self.send_status(match trouble {
-            Some(trouble) if status.is_empty() => trouble,
-            Some(trouble) => format!("{status}; {trouble}"),
-            None => status,
+            Some(trouble) if text.is_empty() => trouble,
+            Some(trouble) => format!("{text}; {trouble}"),
+            None => text,
         });
         if let Phase::Starting { progress: before } = &mut self.phase {
             // A member that is not ready yet waits for its leader, or is still catching up.
-            let is_member = !self.shared.watched().is_empty();
-            if progress > *before || waits_for_others || (is_member && alive) {
-                *before = progress;
-                self.notify.send(&Message::Extend(START_EXTENSION_TIME));
+            let is_member = !self.shared.lock_watched_threads().is_empty();
+            if startup_progress > *before || waits_for_other_nodes || (is_member && alive) {
+                *before = startup_progress;
+                self.notifier.send(&Message::ExtendTimeout(START_EXTENSION_TIME));
             }
         }
         self.feed_watchdog(alive, now);
     }
 
     /// Checks all pulses. Returns whether all threads are alive, and a description of the trouble.
-    fn check_pulses(&self, now: Instant) -> (bool, Option<String>) {
+    fn check_threads(&self, now: Instant) -> (bool, Option<String>) {
         let (mut alive, mut trouble) = (true, None);
-        let mut watched = self.shared.watched();
-        watched.retain(|(watched, _)| !watched.pulse.is_retired());
+        let mut watched = self.shared.lock_watched_threads();
+        watched.retain(|(watched, _)| !watched.progress.has_exited());
         for (watched, judge) in watched.iter_mut() {
-            let name = watched.pulse.name();
-            let verdict = judge.check(&watched.pulse.sample(), now, Thread::any_waits_for_disk);
+            let name = watched.progress.name();
+            let verdict = judge.check(&watched.progress.sample(), now, KernelThreadStatus::any_waits_for_disk);
             match verdict {
-                Verdict::Alive => {}
-                Verdict::Slow { since } => {
-                    let slow = || format!("slow disk: {name} has waited for {} s", since.as_secs());
+                ThreadHealth::Alive => {}
+                ThreadHealth::WaitingForDisk { duration } => {
+                    let slow = || format!("slow disk: {name} has waited for {} s", duration.as_secs());
                     trouble.get_or_insert_with(slow);
                 }
-                Verdict::Stalled { since } => {
+                ThreadHealth::Stalled { duration } => {
                     alive = false;
-                    trouble = Some(format!("stalled: {name} has made no progress for {} s", since.as_secs()));
+                    trouble = Some(format!("stalled: {name} has made no progress for {} s", duration.as_secs()));
                 }
             }
-            self.shared.observe(name, verdict);
-            if watched.pulse.is_idle() {
-                (watched.poke)();
+            self.shared.report_health(name, verdict);
+            if watched.progress.is_idle() {
+                (watched.send_probe)();
             }
         }
         (alive, trouble)
@@ -295,20 +295,20 @@ impl SupervisorThread {
         let is_fresh = at.is_some_and(|at| at.elapsed() < STATUS_INTERVAL_MIN);
         let same = if is_fresh { without_digits(&status).eq(without_digits(before)) } else { status == *before };
         if !same && !status.is_empty() {
-            self.notify.send(&Message::Status(status.clone()));
+            self.notifier.send(&Message::Status(status.clone()));
             self.last_status = (status, Some(Instant::now()));
         }
     }
 
     fn feed_watchdog(&mut self, alive: bool, now: Instant) {
-        let newly_stalled = !alive && !std::mem::replace(&mut self.stalled, !alive);
-        let Some(every) = self.watchdog else { return };
+        let newly_stalled = !alive && !std::mem::replace(&mut self.is_stalled, !alive);
+        let Some(every) = self.watchdog_interval else { return };
         if newly_stalled {
-            self.notify.send(&Message::Stalled);
+            self.notifier.send(&Message::TriggerWatchdog);
         }
         if alive && self.watchdog_fed_at.is_none_or(|fed| now.duration_since(fed) >= every / 3) {
             self.watchdog_fed_at = Some(now);
-            self.notify.send(&Message::Alive);
+            self.notifier.send(&Message::FeedWatchdog);
         }
     }
 }

@@ -3,8 +3,8 @@
 //! Lines are encoded here, where the event occurs and its position in the code is known. Another thread sends them, because a journal
 //! that does not respond blocks the sender (`relay`). Existing crates send at once, and ignore errors.
 
-use super::line::{common, priority, put_field};
-use super::relay::Relay;
+use super::line::{common_fields, put_field, syslog_priority};
+use super::relay::JournalRelay;
 use std::fmt::{self, Write as _};
 use std::io;
 use std::os::fd::AsFd;
@@ -15,11 +15,11 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
 /// The socket of the journal.
-pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
+pub(super) const SOCKET_PATH: &str = "/run/systemd/journal/socket";
 
 /// Fields of events that become fields in the journal. All others are only part of the message. These names never change, because
 /// searches and alerts use them.
-const FIELDS: [(&str, &str); 16] = [
+const JOURNAL_FIELD_NAMES: [(&str, &str); 16] = [
     ("message_id", "MESSAGE_ID"),
     ("term", "KONSUL_TERM"),
     ("index", "KONSUL_INDEX"),
@@ -39,41 +39,42 @@ const FIELDS: [(&str, &str); 16] = [
 ];
 
 /// Returns whether stderr is connected to the journal. systemd identifies that file in the environment.
-pub(super) fn is_stderr(stderr: impl AsFd) -> bool {
+pub(super) fn is_stderr_the_journal(stderr: impl AsFd) -> bool {
     let Ok(text) = std::env::var("JOURNAL_STREAM") else { return false };
     let Ok(found) = rustix::fs::fstat(stderr) else { return false };
     text == format!("{}:{}", found.st_dev, found.st_ino)
 }
 
 /// Sends each event to the journal.
-pub(super) struct Journal {
-    relay: Relay,
+pub(super) struct JournalLayer {
+    relay: JournalRelay,
     /// The fields that every line has.
-    common: Vec<u8>,
+    common_fields: Vec<u8>,
 }
 
-impl Journal {
-    pub(super) fn open(node: &str) -> io::Result<(Journal, Relay)> {
-        let relay = Relay::start(Path::new(SOCKET), node)?;
-        Ok((Journal { relay: relay.clone(), common: common(node) }, relay))
+impl JournalLayer {
+    pub(super) fn open(node: &str) -> io::Result<(JournalLayer, JournalRelay)> {
+        let relay = JournalRelay::start(Path::new(SOCKET_PATH), node)?;
+        Ok((JournalLayer { relay: relay.clone(), common_fields: common_fields(node) }, relay))
     }
 }
 
-impl<S: Subscriber> Layer<S> for Journal {
+impl<S: Subscriber> Layer<S> for JournalLayer {
     fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
-        self.relay.put(encode(event, &self.common));
+        self.relay.enqueue_or_drop(encode(event, &self.common_fields));
     }
 }
 
 fn encode(event: &Event<'_>, common: &[u8]) -> Vec<u8> {
-    let mut seen = FieldVisitor { fields: Vec::with_capacity(512), message: String::new(), rest: String::new() };
+    let mut seen =
+        FieldVisitor { fields: Vec::with_capacity(512), message: String::new(), message_suffix: String::new() };
     event.record(&mut seen);
-    let FieldVisitor { mut fields, mut message, rest } = seen;
-    message.push_str(&rest);
+    let FieldVisitor { mut fields, mut message, message_suffix } = seen;
+    message.push_str(&message_suffix);
     let metadata = event.metadata();
     fields.extend_from_slice(common);
     put_field(&mut fields, "MESSAGE", message.as_bytes());
-    put_field(&mut fields, "PRIORITY", priority(*metadata.level()));
+    put_field(&mut fields, "PRIORITY", syslog_priority(*metadata.level()));
     put_field(&mut fields, "KONSUL_PART", metadata.target().as_bytes());
     if let (Some(file), Some(line)) = (metadata.file(), metadata.line()) {
         put_field(&mut fields, "CODE_FILE", file.as_bytes());
@@ -86,7 +87,7 @@ struct FieldVisitor {
     fields: Vec<u8>,
     message: String,
     /// All fields as ` name=value`, to be appended to the message.
-    rest: String,
+    message_suffix: String,
 }
 
 impl FieldVisitor {
@@ -95,11 +96,11 @@ impl FieldVisitor {
             self.message.push_str(value);
             return;
         }
-        if let Some((_, name)) = FIELDS.iter().find(|(known, _)| *known == field.name()) {
+        if let Some((_, name)) = JOURNAL_FIELD_NAMES.iter().find(|(known, _)| *known == field.name()) {
             put_field(&mut self.fields, name, value.as_bytes());
         }
         if field.name() != "message_id" {
-            write!(self.rest, " {}={value}", field.name()).expect("a String takes everything");
+            write!(self.message_suffix, " {}={value}", field.name()).expect("a String takes everything");
         }
     }
 }
@@ -125,16 +126,16 @@ mod tests {
     use tracing_subscriber::layer::SubscriberExt;
 
     #[derive(Clone, Default)]
-    struct Recorded(Arc<Mutex<Vec<Vec<u8>>>>);
+    struct RecordedLines(Arc<Mutex<Vec<Vec<u8>>>>);
 
-    impl<S: Subscriber> Layer<S> for Recorded {
+    impl<S: Subscriber> Layer<S> for RecordedLines {
         fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
-            self.0.lock().unwrap().push(encode(event, &common("n1")));
+            self.0.lock().unwrap().push(encode(event, &common_fields("n1")));
         }
     }
 
-    fn logged(log: impl FnOnce()) -> BTreeMap<String, String> {
-        let kept = Recorded::default();
+    fn logged_fields(log: impl FnOnce()) -> BTreeMap<String, String> {
+        let kept = RecordedLines::default();
         tracing::subscriber::with_default(Registry::default().with(kept.clone()), log);
         let lines = kept.0.lock().unwrap();
         assert_eq!(lines.len(), 1);
@@ -143,7 +144,7 @@ mod tests {
 
     #[test]
     fn a_line_has_one_text_for_people_and_fields_to_search_by() {
-        let fields = logged(|| {
+        let fields = logged_fields(|| {
             tracing::warn!(message_id = events::LEADER_WON, term = 7, leader = %"n2\nREADY=1", took_ms = 12, "leader won");
         });
         assert_eq!(fields["MESSAGE"], "leader won term=7 leader=n2\nREADY=1 took_ms=12");
@@ -157,19 +158,19 @@ mod tests {
 
     #[test]
     fn priorities_are_those_of_syslog() {
-        assert_eq!(logged(|| tracing::error!("e"))["PRIORITY"], "3");
-        assert_eq!(logged(|| tracing::info!("i"))["PRIORITY"], "6");
-        assert_eq!(logged(|| tracing::debug!("d"))["PRIORITY"], "7");
+        assert_eq!(logged_fields(|| tracing::error!("e"))["PRIORITY"], "3");
+        assert_eq!(logged_fields(|| tracing::info!("i"))["PRIORITY"], "6");
+        assert_eq!(logged_fields(|| tracing::debug!("d"))["PRIORITY"], "7");
     }
 
     #[test]
     fn an_event_without_an_id_has_no_message_id_field() {
-        assert!(!logged(|| tracing::info!(message_id = None::<&str>, "i")).contains_key("MESSAGE_ID"));
+        assert!(!logged_fields(|| tracing::info!(message_id = None::<&str>, "i")).contains_key("MESSAGE_ID"));
     }
 
     #[test]
     fn stderr_is_the_journal_only_if_systemd_names_the_same_file() {
         // JOURNAL_STREAM is not set in tests. If it were, this file would not be the one that it identifies.
-        assert!(!is_stderr(std::fs::File::open("/dev/null").unwrap()));
+        assert!(!is_stderr_the_journal(std::fs::File::open("/dev/null").unwrap()));
     }
 }

@@ -10,7 +10,7 @@ use tracing::Level;
 const VALUE_BYTES_MAX: usize = 256 << 10;
 
 /// Returns the fields that every line has.
-pub(super) fn common(node: &str) -> Vec<u8> {
+pub(super) fn common_fields(node: &str) -> Vec<u8> {
     let mut common = Vec::new();
     put_field(&mut common, "SYSLOG_IDENTIFIER", b"konsuld");
     put_field(&mut common, "KONSUL_NODE", node.as_bytes());
@@ -18,7 +18,7 @@ pub(super) fn common(node: &str) -> Vec<u8> {
 }
 
 /// Returns the priority in syslog's numbering.
-pub(super) fn priority(level: Level) -> &'static [u8] {
+pub(super) fn syslog_priority(level: Level) -> &'static [u8] {
     match level {
         Level::ERROR => b"3",
         Level::WARN => b"4",
@@ -28,15 +28,15 @@ pub(super) fn priority(level: Level) -> &'static [u8] {
 }
 
 /// Builds the line that reports dropped lines when the journal accepts lines again.
-pub(super) fn dropped(count: u64, node: &str) -> Vec<u8> {
-    let mut line = common(node);
+pub(super) fn dropped_lines_notice(count: u64, node: &str) -> Vec<u8> {
+    let mut line = common_fields(node);
     put_field(&mut line, "MESSAGE_ID", events::LINES_DROPPED.as_bytes());
     put_field(
         &mut line,
         "MESSAGE",
         format!("the journal accepted no lines for some time: {count} log lines were dropped").as_bytes(),
     );
-    put_field(&mut line, "PRIORITY", priority(Level::WARN));
+    put_field(&mut line, "PRIORITY", syslog_priority(Level::WARN));
     put_field(&mut line, "KONSUL_COUNT", count.to_string().as_bytes());
     line
 }

@@ -24,25 +24,25 @@ const QUEUE_BYTES_MAX: usize = 4 << 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The number of lines that this process has dropped.
-static DROPPED: AtomicU64 = AtomicU64::new(0);
+static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the number of log lines that were dropped since the start of the process.
 pub fn dropped_lines() -> u64 {
-    DROPPED.load(Ordering::Relaxed)
+    DROPPED_LINES.load(Ordering::Relaxed)
 }
 
 /// Accepts lines without blocking. It is cheap to clone.
 #[derive(Clone)]
-pub(super) struct Relay {
-    shared: Arc<Shared>,
+pub(super) struct JournalRelay {
+    shared: Arc<SharedQueue>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct SharedQueue {
     queue: Mutex<Queue>,
-    changed: Condvar,
+    queue_changed: Condvar,
     /// The number of lines that this relay has dropped.
-    dropped: AtomicU64,
+    dropped_lines: AtomicU64,
 }
 
 #[derive(Default)]
@@ -50,14 +50,14 @@ struct Queue {
     lines: VecDeque<Vec<u8>>,
     bytes: usize,
     /// Whether a line was removed from the queue, but not sent yet.
-    sending: bool,
+    is_sending: bool,
 }
 
-impl Relay {
+impl JournalRelay {
     /// Starts the thread that sends lines to the journal's socket `path`, which must exist.
-    pub(super) fn start(path: &Path, node: &str) -> io::Result<Relay> {
+    pub(super) fn start(path: &Path, node: &str) -> io::Result<JournalRelay> {
         let socket = connect(path)?;
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(SharedQueue::default());
         let sender = Sender {
             shared: Arc::clone(&shared),
             path: path.to_owned(),
@@ -66,40 +66,40 @@ impl Relay {
             reported_drops: 0,
         };
         std::thread::Builder::new().name("journal".to_owned()).spawn(move || sender.run())?;
-        Ok(Relay { shared })
+        Ok(JournalRelay { shared })
     }
 
     /// Adds a line to the queue, or drops it if the queue is full.
-    pub(super) fn put(&self, line: Vec<u8>) {
+    pub(super) fn enqueue_or_drop(&self, line: Vec<u8>) {
         let mut queue = self.shared.queue();
         if queue.bytes + line.len() > QUEUE_BYTES_MAX {
             drop(queue);
-            self.shared.dropped.fetch_add(1, Ordering::Relaxed);
-            DROPPED.fetch_add(1, Ordering::Relaxed);
+            self.shared.dropped_lines.fetch_add(1, Ordering::Relaxed);
+            DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
             return;
         }
         queue.bytes += line.len();
         queue.lines.push_back(line);
         drop(queue);
-        self.shared.changed.notify_all();
+        self.shared.queue_changed.notify_all();
     }
 
     /// Waits until everything is sent, but not longer than `timeout`.
     pub(super) fn flush(&self, timeout: Duration) {
         let until = Instant::now() + timeout;
         let mut queue = self.shared.queue();
-        while queue.sending || !queue.lines.is_empty() {
+        while queue.is_sending || !queue.lines.is_empty() {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return;
             }
-            let waited = self.shared.changed.wait_timeout(queue, left);
+            let waited = self.shared.queue_changed.wait_timeout(queue, left);
             queue = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 }
 
-impl Shared {
+impl SharedQueue {
     fn queue(&self) -> MutexGuard<'_, Queue> {
         lock(&self.queue)
     }
@@ -107,7 +107,7 @@ impl Shared {
 
 /// The state of the sending thread.
 struct Sender {
-    shared: Arc<Shared>,
+    shared: Arc<SharedQueue>,
     path: PathBuf,
     /// The name of the node, for the lines that this thread writes itself.
     node: String,
@@ -121,14 +121,14 @@ impl Sender {
         loop {
             let line = self.next();
             self.send(&line);
-            let dropped = self.shared.dropped.load(Ordering::Relaxed);
+            let dropped = self.shared.dropped_lines.load(Ordering::Relaxed);
             if dropped > self.reported_drops {
-                let reported = line::dropped(dropped - self.reported_drops, &self.node);
+                let reported = line::dropped_lines_notice(dropped - self.reported_drops, &self.node);
                 self.reported_drops = dropped;
                 self.send(&reported);
             }
-            self.shared.queue().sending = false;
-            self.shared.changed.notify_all();
+            self.shared.queue().is_sending = false;
+            self.shared.queue_changed.notify_all();
         }
     }
 
@@ -137,10 +137,10 @@ impl Sender {
         loop {
             if let Some(line) = queue.lines.pop_front() {
                 queue.bytes -= line.len();
-                queue.sending = true;
+                queue.is_sending = true;
                 return line;
             }
-            queue = self.shared.changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            queue = self.shared.queue_changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
@@ -151,7 +151,7 @@ impl Sender {
                 Ok(_) => return,
                 // The line is too long for a datagram. The journal's protocol allows passing it as a file in memory.
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::MSGSIZE) => {
-                    if send_file(&self.socket, line).is_ok() {
+                    if send_as_memfd(&self.socket, line).is_ok() {
                         return;
                     }
                 }
@@ -173,7 +173,7 @@ fn connect(path: &Path) -> io::Result<UnixDatagram> {
     Ok(socket)
 }
 
-fn send_file(socket: &UnixDatagram, line: &[u8]) -> io::Result<()> {
+fn send_as_memfd(socket: &UnixDatagram, line: &[u8]) -> io::Result<()> {
     let mut file = File::from(memfd_create("konsul-log", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
     file.write_all(line)?;
     // The journal maps the file into memory, and requires seals that prevent changes.
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
 
-    fn numbered(number: u64) -> Vec<u8> {
+    fn numbered_line(number: u64) -> Vec<u8> {
         let mut text = Vec::new();
         line::put_field(&mut text, "MESSAGE", format!("{number} {}", "x".repeat(400)).as_bytes());
         text
@@ -209,13 +209,13 @@ mod tests {
         let path = dir.path().join("socket");
         let journal = UnixDatagram::bind(&path).unwrap();
         journal.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        let relay = Relay::start(&path, "n1").unwrap();
+        let relay = JournalRelay::start(&path, "n1").unwrap();
         // The journal does not read, and there are more lines than the queue and the kernel can hold. If logging blocked, this test
         // would never end.
         let put = 40_000;
-        (0..put).for_each(|number| relay.put(numbered(number)));
+        (0..put).for_each(|number| relay.enqueue_or_drop(numbered_line(number)));
         relay.flush(Duration::from_millis(1));
-        let dropped = relay.shared.dropped.load(Ordering::Relaxed);
+        let dropped = relay.shared.dropped_lines.load(Ordering::Relaxed);
         assert!(dropped > 0 && dropped < put, "{dropped}");
         // The journal reads again. All lines that were not dropped arrive in order, with the number of the others.
         let (mut came, mut reported) = (0, 0);
@@ -235,7 +235,7 @@ mod tests {
             }
         }
         assert_eq!((came, reported), (put - dropped, dropped));
-        relay.put(numbered(7));
+        relay.enqueue_or_drop(numbered_line(7));
         assert!(read(&journal)["MESSAGE"].starts_with("7 "));
     }
 
@@ -244,10 +244,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("socket");
         let before = UnixDatagram::bind(&path).unwrap();
-        let relay = Relay::start(&path, "n1").unwrap();
+        let relay = JournalRelay::start(&path, "n1").unwrap();
         drop(before);
         std::fs::remove_file(&path).unwrap();
-        (0..100).for_each(|number| relay.put(numbered(number)));
+        (0..100).for_each(|number| relay.enqueue_or_drop(numbered_line(number)));
         let after = UnixDatagram::bind(&path).unwrap();
         after.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         for number in 0..100 {
@@ -265,10 +265,10 @@ mod tests {
         let path = dir.path().join("socket");
         let journal = UnixDatagram::bind(&path).unwrap();
         journal.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        let relay = Relay::start(&path, "n1").unwrap();
+        let relay = JournalRelay::start(&path, "n1").unwrap();
         let mut long = Vec::new();
         line::put_field(&mut long, "MESSAGE", "é".repeat(1 << 20).as_bytes());
-        relay.put(long.clone());
+        relay.enqueue_or_drop(long.clone());
         let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let mut nothing = [0; 16];

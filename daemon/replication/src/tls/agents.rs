@@ -3,7 +3,7 @@
 //! The member accepts every key, and TLS proves that the client holds it. The caller decides by the hash of the key what the client may do,
 //! so this protocol is of no use for anything that needs the certificate of a member.
 
-use super::certificate::{CertInfo, NODE_URI, is_node_name};
+use super::certificate::{CertInfo, NODE_URI_PREFIX, is_node_name};
 use super::verify::JoinTrust;
 use super::{TlsError, dial, join_client_builder};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
@@ -41,8 +41,8 @@ pub(super) const AGENT_ALPN: [&[u8]; 2] = [AgentProtocol::Http1.name(), AgentPro
 
 /// Returns the cryptography of these connections. With P-384, which the library chooses whenever both sides have it, a handshake takes
 /// several times as long, and thousands of hosts may connect at the same time.
-pub(super) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(CryptoProvider { kx_groups: vec![kx_group::X25519], ..Arc::unwrap_or_clone(super::provider()) })
+pub(super) fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(CryptoProvider { kx_groups: vec![kx_group::X25519], ..Arc::unwrap_or_clone(super::crypto_provider()) })
 }
 
 /// The client's end of TLS on an agent. Cheap to clone.
@@ -58,11 +58,11 @@ struct OwnCertificate {
 impl AgentTls {
     /// Creates the certificate of this host, which its own key signs. `key_pem`: a private key (PKCS #8).
     pub fn new(key_pem: &str, name: &str) -> Result<AgentTls, TlsError> {
-        let failed = |source| TlsError::OwnKey { source };
+        let failed = |source| TlsError::CreateCertFromOwnKey { source };
         let key = KeyPair::from_pem(key_pem).map_err(failed)?;
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
-        let uri = format!("{NODE_URI}{name}");
+        let uri = format!("{NODE_URI_PREFIX}{name}");
         params.subject_alt_names = vec![SanType::URI(uri.as_str().try_into().map_err(failed)?)];
         let certificate = params.self_signed(&key).map_err(failed)?.into();
         Ok(AgentTls(Arc::new(OwnCertificate { certificate, key: key.into() })))
@@ -78,17 +78,17 @@ impl AgentTls {
         protocol: AgentProtocol,
     ) -> io::Result<TlsStream<TcpStream>> {
         let OwnCertificate { certificate, key } = &*self.0;
-        let client = join_client_builder(&JoinTrust::Pinned(pin), provider())?
+        let client = join_client_builder(&JoinTrust::Pinned(pin), crypto_provider())?
             .with_client_auth_cert(vec![certificate.clone()], key.clone_key());
         dial(client.map_err(io::Error::other)?, protocol.name(), address, stream).await
     }
 }
 
 /// Returns the name and the hash of the public key in the certificate of a client. The client holds the key, and its name is only a claim.
-pub(super) fn identity(connection: &CommonState) -> io::Result<(String, [u8; 32])> {
+pub(super) fn claimed_name_and_key_hash(connection: &CommonState) -> io::Result<(String, [u8; 32])> {
     let shown = || {
-        let facts = CertInfo::of(connection.peer_certificates()?.first()?).ok()?;
-        Some((facts.certified?.name, facts.spki_sha256))
+        let facts = CertInfo::parse(connection.peer_certificates()?.first()?).ok()?;
+        Some((facts.identity?.name, facts.spki_sha256))
     };
     let identity = shown().filter(|(name, _)| is_node_name(name));
     identity.ok_or_else(|| io::Error::other("the certificate of the host contains no valid name"))
@@ -96,9 +96,9 @@ pub(super) fn identity(connection: &CommonState) -> io::Result<(String, [u8; 32]
 
 /// Accepts every certificate of a client. TLS verifies that the client holds its key.
 #[derive(Debug)]
-pub(super) struct AnyKey(pub(super) WebPkiSupportedAlgorithms);
+pub(super) struct AnyClientKeyVerifier(pub(super) WebPkiSupportedAlgorithms);
 
-impl ClientCertVerifier for AnyKey {
+impl ClientCertVerifier for AnyClientKeyVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

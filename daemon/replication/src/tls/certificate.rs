@@ -10,9 +10,9 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Prefix of a node's URI SAN; its name follows.
-pub const NODE_URI: &str = "konsul://node/";
+pub const NODE_URI_PREFIX: &str = "konsul://node/";
 /// Prefix of a member's URI SAN; the cluster's UUID, `/node/` and the node id follow.
-const MEMBER_URI: &str = "konsul://cluster/";
+const MEMBER_URI_PREFIX: &str = "konsul://cluster/";
 
 /// The owner of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,14 +39,14 @@ pub struct MemberId {
 
 impl fmt::Display for MemberId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{MEMBER_URI}{}/node/{}", uuid::Uuid::from_bytes(self.cluster_id), self.node_id)
+        write!(f, "{MEMBER_URI_PREFIX}{}/node/{}", uuid::Uuid::from_bytes(self.cluster_id), self.node_id)
     }
 }
 
 impl MemberId {
     /// The canonical spelling only: two spellings of one member would be two names.
     fn parse(uri: &str) -> Option<MemberId> {
-        let (cluster, node) = uri.strip_prefix(MEMBER_URI)?.split_once("/node/")?;
+        let (cluster, node) = uri.strip_prefix(MEMBER_URI_PREFIX)?.split_once("/node/")?;
         let cluster_id = uuid::Uuid::try_parse(cluster).ok()?.into_bytes();
         let member = MemberId { cluster_id, node_id: node.parse().ok()? };
         (member.node_id != 0 && member.to_string() == uri).then_some(member)
@@ -78,7 +78,7 @@ pub struct NotX509 {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertInfo {
     /// `None`: no node's, or ambiguous.
-    pub certified: Option<CertIdentity>,
+    pub identity: Option<CertIdentity>,
     pub validity: Validity,
     /// SHA-256 of the subject's public key (`SubjectPublicKeyInfo`, DER).
     pub spki_sha256: [u8; 32],
@@ -97,7 +97,7 @@ impl CertInfo {
     }
 
     /// Reads a certificate.
-    pub fn of(certificate: &CertificateDer<'_>) -> Result<CertInfo, NotX509> {
+    pub fn parse(certificate: &CertificateDer<'_>) -> Result<CertInfo, NotX509> {
         let parsed = X509Certificate::from_der(certificate);
         let (_, parsed) = parsed.map_err(|error| NotX509 { reason: error.to_string() })?;
         // Before 1970 is long ago, whatever the exact second.
@@ -114,33 +114,33 @@ impl CertInfo {
             }
         }
         Ok(CertInfo {
-            certified: certified(&parsed),
+            identity: identity_from_sans(&parsed),
             validity: Validity { not_before_ms: ms(validity.not_before), not_after_ms: ms(validity.not_after) },
             spki_sha256: Sha256::digest(parsed.public_key().raw).into(),
             issuer_key_id,
             key_id,
-            hosts: hosts(&parsed),
+            hosts: san_hosts(&parsed),
         })
     }
 }
 
-fn hosts(certificate: &X509Certificate<'_>) -> Vec<String> {
+fn san_hosts(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(names)) = certificate.subject_alternative_name() else { return Vec::new() };
     let host = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
-        GeneralName::IPAddress(bytes) => address(bytes).map(|address| address.to_string()),
+        GeneralName::IPAddress(bytes) => ip_from_octets(bytes).map(|address| address.to_string()),
         _ => None,
     };
     names.value.general_names.iter().filter_map(host).collect()
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+fn ip_from_octets(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = || <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from);
     v4().or_else(|| <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from))
 }
 
 /// Exactly one name, and at most one member: two would let one node be another.
-fn certified(certificate: &X509Certificate<'_>) -> Option<CertIdentity> {
+fn identity_from_sans(certificate: &X509Certificate<'_>) -> Option<CertIdentity> {
     let names = certificate.subject_alternative_name().ok()??;
     let uris = || {
         names.value.general_names.iter().filter_map(|name| match name {
@@ -148,12 +148,12 @@ fn certified(certificate: &X509Certificate<'_>) -> Option<CertIdentity> {
             _ => None,
         })
     };
-    let mut nodes = uris().filter_map(|uri| uri.strip_prefix(NODE_URI));
+    let mut nodes = uris().filter_map(|uri| uri.strip_prefix(NODE_URI_PREFIX));
     let name = match (nodes.next(), nodes.next()) {
         (Some(name), None) if !name.is_empty() => name.to_owned(),
         (Some(_), _) | (None, _) => return None,
     };
-    let mut members = uris().filter(|uri| uri.starts_with(MEMBER_URI));
+    let mut members = uris().filter(|uri| uri.starts_with(MEMBER_URI_PREFIX));
     let member = match (members.next(), members.next()) {
         (None, _) => None,
         // A name that begins like a member's and is invalid must not pass as "not a member".
@@ -164,8 +164,8 @@ fn certified(certificate: &X509Certificate<'_>) -> Option<CertIdentity> {
 }
 
 /// Returns the owner of the certificate that the peer presented.
-pub fn peer_of(connection: &CommonState) -> Option<CertIdentity> {
-    CertInfo::of(connection.peer_certificates()?.first()?).ok()?.certified
+pub fn peer_identity_of(connection: &CommonState) -> Option<CertIdentity> {
+    CertInfo::parse(connection.peer_certificates()?.first()?).ok()?.identity
 }
 
 /// SHA-256 of a whole certificate: what people compare.
@@ -178,10 +178,10 @@ mod tests {
     use super::*;
     use rcgen::{CertificateParams, KeyPair, SanType};
 
-    fn facts(uris: &[&str]) -> CertInfo {
+    fn cert_info_with_uris(uris: &[&str]) -> CertInfo {
         let mut params = CertificateParams::default();
         params.subject_alt_names = uris.iter().map(|uri| SanType::URI((*uri).try_into().unwrap())).collect();
-        CertInfo::of(params.self_signed(&KeyPair::generate().unwrap()).unwrap().der()).unwrap()
+        CertInfo::parse(params.self_signed(&KeyPair::generate().unwrap()).unwrap().der()).unwrap()
     }
 
     #[test]
@@ -190,9 +190,9 @@ mod tests {
         let id = MemberId { cluster_id: [7; 16], node_id: 9 };
         assert_eq!(id.to_string(), member);
         let own = CertIdentity { name: "a".to_owned(), member: Some(id) };
-        assert_eq!(facts(&["konsul://node/a", member]).certified, Some(own));
+        assert_eq!(cert_info_with_uris(&["konsul://node/a", member]).identity, Some(own));
         let brought = CertIdentity { name: "a".to_owned(), member: None };
-        assert_eq!(facts(&["konsul://node/a", "https://else.where/"]).certified, Some(brought));
+        assert_eq!(cert_info_with_uris(&["konsul://node/a", "https://else.where/"]).identity, Some(brought));
         for refused in [
             &[member][..],
             &["konsul://node/a", "konsul://node/b"],
@@ -202,12 +202,12 @@ mod tests {
             &["konsul://node/a", "konsul://cluster/07070707070707070707070707070707/node/9"],
             &["konsul://node/a", "konsul://cluster/x/node/9"],
         ] {
-            assert_eq!(facts(refused).certified, None, "{refused:?}");
+            assert_eq!(cert_info_with_uris(refused).identity, None, "{refused:?}");
         }
     }
 
     #[test]
     fn invalid_certificates_are_errors() {
-        assert!(CertInfo::of(&CertificateDer::from(b"text".as_slice())).is_err());
+        assert!(CertInfo::parse(&CertificateDer::from(b"text".as_slice())).is_err());
     }
 }

@@ -3,7 +3,7 @@
 //! By default a client sees the certificate that the node has of the cluster's own CA. It names the host and its
 //! addresses, and it is replaced while the node runs.
 
-use super::files::{certificates, private_key};
+use super::files::{read_private_key, read_valid_certs};
 use super::verify::store_of;
 use super::{Tls, TlsError, warn_if_exposed};
 use arc_swap::ArcSwap;
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Files that people bring for the port of clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClientFiles {
+pub struct CertAndKeyFiles {
     /// PEM file with the certificate that clients see, then any intermediates.
     pub cert_file: PathBuf,
     /// PEM file with its private key.
@@ -40,7 +40,7 @@ pub struct ClientFiles {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClientTlsConfig {
     /// `None`: the certificate of this node.
-    pub files: Option<ClientFiles>,
+    pub files: Option<CertAndKeyFiles>,
     /// PEM file with the CAs that sign the certificates of clients; `None`: a client needs none.
     pub client_ca_file: Option<PathBuf>,
 }
@@ -50,30 +50,30 @@ pub struct ClientTlsConfig {
 pub struct ClientTls {
     config: ClientTlsConfig,
     /// This node's own.
-    node: Option<Tls>,
-    loaded: Arc<ArcSwap<Loaded>>,
+    node_tls: Option<Tls>,
+    active: Arc<ArcSwap<ActiveConfig>>,
 }
 
 #[derive(Debug, Default)]
-struct Loaded {
+struct ActiveConfig {
     /// The certificate that `server` shows.
     leaf: Option<CertificateDer<'static>>,
-    server: Option<Arc<ServerConfig>>,
+    server_config: Option<Arc<ServerConfig>>,
     /// The CAs that sign the certificates of clients, from the last usable version of the file: the certificate of this
     /// node is replaced every few days, also if a CA of clients has expired meanwhile.
     client_cas: Option<Arc<RootCertStore>>,
 }
 
 impl ClientTls {
-    /// Reads and checks the files, if there are some. `node`: the node's own end of TLS, if it has one.
-    pub fn open(config: ClientTlsConfig, node: Option<Tls>) -> Result<ClientTls, TlsError> {
-        let this = ClientTls { config, node, loaded: Arc::default() };
-        this.read()?;
+    /// Reads and checks the files, if there are some. `node_tls`: the node's own end of TLS, if it has one.
+    pub fn open(config: ClientTlsConfig, node_tls: Option<Tls>) -> Result<ClientTls, TlsError> {
+        let this = ClientTls { config, node_tls, active: Arc::default() };
+        this.reload_files()?;
         Ok(this)
     }
 
     /// Follows the files until `stop`.
-    pub async fn run(self, stop: CancellationToken) {
+    pub async fn watch_files(self, stop: CancellationToken) {
         let (mut last, mut read) = (self.file_stamps(), self.file_stamps());
         while !stop.is_cancelled() {
             stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
@@ -81,7 +81,7 @@ impl ClientTls {
             let now = tokio::task::spawn_blocking(move || me.file_stamps()).await.unwrap_or_default();
             if now == last && now != read {
                 read.clone_from(&now);
-                match self.read() {
+                match self.reload_files() {
                     Ok(()) => tracing::info!("new certificate files are in use for clients"),
                     Err(error) => {
                         let error = chain(&error);
@@ -104,79 +104,79 @@ impl ClientTls {
 
     /// The server's side of a handshake.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        TlsAcceptor::from(self.server()?).accept(stream).await
+        TlsAcceptor::from(self.server_config()?).accept(stream).await
     }
 
-    fn server(&self) -> io::Result<Arc<ServerConfig>> {
-        let loaded = self.loaded.load();
-        if let (Some(server), Some(_)) = (&loaded.server, &self.config.files) {
+    fn server_config(&self) -> io::Result<Arc<ServerConfig>> {
+        let loaded = self.active.load();
+        if let (Some(server), Some(_)) = (&loaded.server_config, &self.config.files) {
             return Ok(Arc::clone(server));
         }
-        let material = self.node.as_ref().and_then(Tls::material).ok_or_else(|| {
+        let material = self.node_tls.as_ref().and_then(Tls::credentials).ok_or_else(|| {
             io::Error::other("this node has no certificate yet: join a cluster, or set https.cert_file")
         })?;
-        if let Some(server) = loaded.server.as_ref().filter(|_| loaded.leaf.as_ref() == material.chain.first()) {
+        if let Some(server) = loaded.server_config.as_ref().filter(|_| loaded.leaf.as_ref() == material.chain.first()) {
             return Ok(Arc::clone(server));
         }
         // A client that was given an older CA finds the way to the newest by the bridges.
         let leaf = material.chain.first().cloned();
         let chain = material.chain.into_iter().chain(material.cross_signed).collect();
         let client_cas = loaded.client_cas.clone();
-        let server = self.build(chain, material.key, client_cas.as_ref()).map_err(io::Error::other)?;
-        self.loaded.store(Arc::new(Loaded { leaf, server: Some(Arc::clone(&server)), client_cas }));
+        let server = self.build_server_config(chain, material.key, client_cas.as_ref()).map_err(io::Error::other)?;
+        self.active.store(Arc::new(ActiveConfig { leaf, server_config: Some(Arc::clone(&server)), client_cas }));
         Ok(server)
     }
 
     /// Reads the files, and uses them if all of them are good.
-    fn read(&self) -> Result<(), TlsError> {
+    fn reload_files(&self) -> Result<(), TlsError> {
         let client_cas = self.client_cas()?.map(Arc::new);
         let Some(files) = &self.config.files else {
             // The rest is made with the next connection.
-            self.loaded.store(Arc::new(Loaded { client_cas, ..Loaded::default() }));
+            self.active.store(Arc::new(ActiveConfig { client_cas, ..ActiveConfig::default() }));
             return Ok(());
         };
-        let chain = certificates("certificate", &files.cert_file)?;
-        let key = private_key(&files.key_file)?;
+        let chain = read_valid_certs("certificate", &files.cert_file)?;
+        let key = read_private_key(&files.key_file)?;
         warn_if_exposed("the private key", &files.key_file);
         let leaf = chain.first().cloned();
-        let server = self.build(chain, key, client_cas.as_ref()).map_err(|source| match source {
+        let server = self.build_server_config(chain, key, client_cas.as_ref()).map_err(|source| match source {
             BuildError::Tls(error) => error,
-            BuildError::Unusable(rustls::Error::InconsistentKeys(_)) => {
+            BuildError::UnusableCertOrKey(rustls::Error::InconsistentKeys(_)) => {
                 TlsError::KeyMismatch { key: files.key_file.clone(), cert: files.cert_file.clone() }
             }
-            BuildError::Unusable(source) => {
-                TlsError::Unusable { cert: files.cert_file.clone(), key: files.key_file.clone(), source }
+            BuildError::UnusableCertOrKey(source) => {
+                TlsError::UnusableCertOrKey { cert: files.cert_file.clone(), key: files.key_file.clone(), source }
             }
         })?;
-        self.loaded.store(Arc::new(Loaded { leaf, server: Some(server), client_cas }));
+        self.active.store(Arc::new(ActiveConfig { leaf, server_config: Some(server), client_cas }));
         Ok(())
     }
 
     fn client_cas(&self) -> Result<Option<RootCertStore>, TlsError> {
         let Some(path) = &self.config.client_ca_file else { return Ok(None) };
-        let roots = store_of(certificates("authority", path)?);
-        roots.map(Some).map_err(|source| TlsError::Ca { path: path.clone(), source })
+        let roots = store_of(read_valid_certs("authority", path)?);
+        roots.map(Some).map_err(|source| TlsError::UnusableCa { path: path.clone(), source })
     }
 
-    fn build(
+    fn build_server_config(
         &self,
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
         clients: Option<&Arc<RootCertStore>>,
     ) -> Result<Arc<ServerConfig>, BuildError> {
-        let provider = super::provider();
+        let provider = super::crypto_provider();
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
-            .map_err(BuildError::Unusable)?;
+            .map_err(BuildError::UnusableCertOrKey)?;
         let builder = match (clients, &self.config.client_ca_file) {
             (Some(roots), Some(path)) => {
                 let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider).build();
-                let failed = |source| TlsError::ClientVerifier { path: path.clone(), source };
+                let failed = |source| TlsError::BuildClientVerifier { path: path.clone(), source };
                 builder.with_client_cert_verifier(verifier.map_err(failed)?)
             }
             _ => builder.with_no_client_auth(),
         };
-        let mut server = builder.with_single_cert(chain, key).map_err(BuildError::Unusable)?;
+        let mut server = builder.with_single_cert(chain, key).map_err(BuildError::UnusableCertOrKey)?;
         server.alpn_protocols = vec![ALPN.to_vec()];
         Ok(Arc::new(server))
     }
@@ -187,5 +187,5 @@ enum BuildError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error("use the certificate")]
-    Unusable(#[source] rustls::Error),
+    UnusableCertOrKey(#[source] rustls::Error),
 }

@@ -1,8 +1,8 @@
 //! TLS to servers that are no members of the cluster: health checks.
 
 use super::certificate::CertInfo;
-use super::clients::ClientFiles;
-use super::files::{TlsError, certificates, private_key};
+use super::clients::CertAndKeyFiles;
+use super::files::{TlsError, read_private_key, read_valid_certs};
 use crate::telemetry::chain;
 use konsul_api::sync::lock;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -20,9 +20,9 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 /// The CAs of the system are read again after this time. Reading them takes some milliseconds.
-const ROOTS_TTL: Duration = Duration::from_secs(300);
+const SYSTEM_ROOTS_TTL: Duration = Duration::from_secs(300);
 
-static ROOTS: Mutex<Option<(Instant, Arc<TrustStore>)>> = Mutex::new(None);
+static SYSTEM_ROOTS_CACHE: Mutex<Option<(Instant, Arc<TrustStore>)>> = Mutex::new(None);
 
 /// Which servers a client believes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum ServerTrust {
     /// Those with a certificate for their name by a CA that this system trusts.
     System,
     /// Those with a certificate for their name by one of these CAs.
-    Cas(Vec<CertificateDer<'static>>),
+    GivenCas(Vec<CertificateDer<'static>>),
     /// Every one. Neither the certificate nor the signature of the handshake is verified.
     Anyone,
 }
@@ -39,7 +39,7 @@ pub enum ServerTrust {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CheckTls {
     /// The certificate for servers that ask for one.
-    pub client: Option<ClientFiles>,
+    pub client: Option<CertAndKeyFiles>,
     /// The trusted CAs; `None`: those of the system.
     pub ca_file: Option<PathBuf>,
 }
@@ -60,11 +60,13 @@ impl CheckTls {
     ) -> io::Result<TlsStream<TcpStream>> {
         let trust = match self.ca_file.clone() {
             _ if skips_verification => ServerTrust::Anyone,
-            Some(path) => ServerTrust::Cas(read(move || certificates("CA for checks", &path)).await?),
+            Some(path) => {
+                ServerTrust::GivenCas(read_on_blocking_thread(move || read_valid_certs("CA for checks", &path)).await?)
+            }
             None => ServerTrust::System,
         };
         let own = match self.client.clone() {
-            Some(files) => Some(read(move || ClientCertificate::read(&files)).await?),
+            Some(files) => Some(read_on_blocking_thread(move || ClientCertificate::read(&files)).await?),
             None => None,
         };
         handshake(name, stream, trust, own, protocol).await
@@ -72,14 +74,16 @@ impl CheckTls {
 }
 
 impl ClientCertificate {
-    fn read(files: &ClientFiles) -> Result<ClientCertificate, TlsError> {
-        let chain = certificates("certificate for checks", &files.cert_file)?;
-        Ok(ClientCertificate { chain, key: private_key(&files.key_file)? })
+    fn read(files: &CertAndKeyFiles) -> Result<ClientCertificate, TlsError> {
+        let chain = read_valid_certs("certificate for checks", &files.cert_file)?;
+        Ok(ClientCertificate { chain, key: read_private_key(&files.key_file)? })
     }
 }
 
 /// Reads files on a thread that may block.
-async fn read<T: Send + 'static>(files: impl FnOnce() -> Result<T, TlsError> + Send + 'static) -> io::Result<T> {
+async fn read_on_blocking_thread<T: Send + 'static>(
+    files: impl FnOnce() -> Result<T, TlsError> + Send + 'static,
+) -> io::Result<T> {
     let found = tokio::task::spawn_blocking(files).await.map_err(io::Error::other)?;
     found.map_err(|error| io::Error::other(chain(&error)))
 }
@@ -102,13 +106,13 @@ async fn handshake(
     protocol: &'static [u8],
 ) -> io::Result<TlsStream<TcpStream>> {
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-    let provider = super::provider();
+    let provider = super::crypto_provider();
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.map_err(io::Error::other)?;
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
-        ServerTrust::System => roots().await?,
-        ServerTrust::Cas(authorities) => Arc::new(TrustStore::new(authorities)),
-        ServerTrust::Anyone => Arc::new(Unverified),
+        ServerTrust::System => system_trust_store().await?,
+        ServerTrust::GivenCas(authorities) => Arc::new(TrustStore::new(authorities)),
+        ServerTrust::Anyone => Arc::new(AnyServerVerifier),
     };
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let mut client = match own {
@@ -121,9 +125,9 @@ async fn handshake(
     TlsConnector::from(Arc::new(client)).connect(name, stream).await
 }
 
-async fn roots() -> io::Result<Arc<TrustStore>> {
-    let kept = lock(&ROOTS).clone();
-    if let Some((_, roots)) = kept.filter(|(read, _)| read.elapsed() < ROOTS_TTL) {
+async fn system_trust_store() -> io::Result<Arc<TrustStore>> {
+    let kept = lock(&SYSTEM_ROOTS_CACHE).clone();
+    if let Some((_, roots)) = kept.filter(|(read, _)| read.elapsed() < SYSTEM_ROOTS_TTL) {
         return Ok(roots);
     }
     let found = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs).await.map_err(io::Error::other)?;
@@ -132,7 +136,7 @@ async fn roots() -> io::Result<Arc<TrustStore>> {
         return Err(io::Error::other("this system trusts no certificate authority; install ca-certificates"));
     }
     let roots = Arc::new(roots);
-    *lock(&ROOTS) = Some((Instant::now(), Arc::clone(&roots)));
+    *lock(&SYSTEM_ROOTS_CACHE) = Some((Instant::now(), Arc::clone(&roots)));
     Ok(roots)
 }
 
@@ -148,7 +152,7 @@ impl TrustStore {
     fn new(certificates: Vec<CertificateDer<'static>>) -> TrustStore {
         let mut cas = RootCertStore::empty();
         cas.add_parsable_certificates(certificates.iter().map(|it| CertificateDer::from(it.as_ref())));
-        TrustStore { cas, certificates, algorithms: super::provider().signature_verification_algorithms }
+        TrustStore { cas, certificates, algorithms: super::crypto_provider().signature_verification_algorithms }
     }
 
     /// Returns whether exactly this certificate is trusted and valid now. OpenSSL marks self-signed certificates as CAs, which a chain
@@ -156,7 +160,8 @@ impl TrustStore {
     fn contains(&self, certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
         let now_ms = now.as_secs().saturating_mul(1000);
         let is_valid = |CertInfo { validity, .. }| (validity.not_before_ms..=validity.not_after_ms).contains(&now_ms);
-        self.certificates.iter().any(|known| **known == **certificate) && CertInfo::of(certificate).is_ok_and(is_valid)
+        self.certificates.iter().any(|known| **known == **certificate)
+            && CertInfo::parse(certificate).is_ok_and(is_valid)
     }
 }
 
@@ -202,9 +207,9 @@ impl ServerCertVerifier for TrustStore {
 
 /// Accepts every server. A signature proves nothing if any key may make it, and verifying it would reject old certificates and short keys.
 #[derive(Debug)]
-struct Unverified;
+struct AnyServerVerifier;
 
-impl ServerCertVerifier for Unverified {
+impl ServerCertVerifier for AnyServerVerifier {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,
@@ -236,7 +241,7 @@ impl ServerCertVerifier for Unverified {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         use SignatureScheme as S;
-        let mut schemes = super::provider().signature_verification_algorithms.supported_schemes();
+        let mut schemes = super::crypto_provider().signature_verification_algorithms.supported_schemes();
         schemes.extend([S::ECDSA_NISTP521_SHA512, S::ED448, S::RSA_PKCS1_SHA1, S::ECDSA_SHA1_Legacy]);
         schemes
     }

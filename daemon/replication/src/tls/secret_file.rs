@@ -5,22 +5,22 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-const READ_BY_OTHERS: u32 = 0o004;
-const ENTERED_BY_OTHERS: u32 = 0o001;
+const MODE_OTHERS_READ: u32 = 0o004;
+const MODE_OTHERS_EXECUTE: u32 = 0o001;
 
 /// A secret that every user of this host can read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExposedSecret {
-    what: &'static str,
+    file_kind: &'static str,
     path: PathBuf,
 }
 
 impl fmt::Display for ExposedSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ExposedSecret { what, path } = self;
+        let ExposedSecret { file_kind, path } = self;
         write!(
             f,
-            "{what} {path} can be read by every user of this host; run `chmod o-rwx {path}`, and replace it if another \
+            "{file_kind} {path} can be read by every user of this host; run `chmod o-rwx {path}`, and replace it if another \
              user may have read it",
             path = path.display()
         )
@@ -28,8 +28,8 @@ impl fmt::Display for ExposedSecret {
 }
 
 /// Whether every user of this host can read the file. A file that cannot be looked at is for its reader to complain about.
-pub fn exposed_secret(what: &'static str, path: &Path) -> Option<ExposedSecret> {
-    is_exposed_below(Path::new("/"), path).then(|| ExposedSecret { what, path: path.to_owned() })
+pub fn exposed_secret(file_kind: &'static str, path: &Path) -> Option<ExposedSecret> {
+    is_exposed_below(Path::new("/"), path).then(|| ExposedSecret { file_kind, path: path.to_owned() })
 }
 
 /// Whether the file is readable by everybody who can enter `top`.
@@ -37,7 +37,7 @@ fn is_exposed_below(top: &Path, path: &Path) -> bool {
     let Ok(found) = fs::canonicalize(path) else { return false };
     let may = |path: &Path, bit: u32| fs::metadata(path).is_ok_and(|found| found.permissions().mode() & bit != 0);
     let mut directories = found.ancestors().skip(1).take_while(|directory| directory.starts_with(top));
-    may(&found, READ_BY_OTHERS) && directories.all(|directory| may(directory, ENTERED_BY_OTHERS))
+    may(&found, MODE_OTHERS_READ) && directories.all(|directory| may(directory, MODE_OTHERS_EXECUTE))
 }
 
 /// Logs the finding as a warning.

@@ -20,7 +20,7 @@ pub enum JoinTrust {
 
 /// Verifies a server's chain, dates and signature. Not its name: that is a node's, not a host's, and checked afterwards.
 #[derive(Debug)]
-pub(super) struct Verifier {
+pub(super) struct ServerChainVerifier {
     pub(super) trust: Trust,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
@@ -32,7 +32,7 @@ pub(super) enum Trust {
     Join(JoinTrust),
 }
 
-impl Verifier {
+impl ServerChainVerifier {
     fn verify_chain(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -45,7 +45,7 @@ impl Verifier {
             // The proof inside the connection names the key; TLS proves that the server holds it.
             Trust::Join(JoinTrust::BootstrapSecret) => return Ok(()),
             Trust::Join(JoinTrust::Pinned(pin)) => {
-                pinned = anchor_of(pin, intermediates)?;
+                pinned = pinned_root_store(pin, intermediates)?;
                 &pinned
             }
         };
@@ -61,7 +61,7 @@ pub fn verify_chain(
     cas: &[CertificateDer<'static>],
 ) -> Result<(), rustls::Error> {
     let roots = store_of(cas.iter().cloned())?;
-    let algorithms = super::provider().signature_verification_algorithms;
+    let algorithms = super::crypto_provider().signature_verification_algorithms;
     let certificate = ParsedCertificate::try_from(end_entity)?;
     verify_server_cert_signed_by_trust_anchor(&certificate, &roots, between, UnixTime::now(), algorithms.all)
 }
@@ -74,8 +74,9 @@ pub(super) fn store_of(cas: impl IntoIterator<Item = CertificateDer<'static>>) -
 }
 
 /// The presented CA that the pin names; nothing else is trusted.
-fn anchor_of(pin: &[u8; 32], presented: &[CertificateDer<'_>]) -> Result<RootCertStore, rustls::Error> {
-    let is_pinned = |certificate: &&CertificateDer<'_>| CertInfo::of(certificate).is_ok_and(|f| f.spki_sha256 == *pin);
+fn pinned_root_store(pin: &[u8; 32], presented: &[CertificateDer<'_>]) -> Result<RootCertStore, rustls::Error> {
+    let is_pinned =
+        |certificate: &&CertificateDer<'_>| CertInfo::parse(certificate).is_ok_and(|f| f.spki_sha256 == *pin);
     let roots = store_of(presented.iter().filter(is_pinned).map(|ca| ca.clone().into_owned()))?;
     match roots.is_empty() {
         true => Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)),
@@ -83,7 +84,7 @@ fn anchor_of(pin: &[u8; 32], presented: &[CertificateDer<'_>]) -> Result<RootCer
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for ServerChainVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

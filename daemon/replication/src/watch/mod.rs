@@ -17,7 +17,7 @@ mod tests;
 
 use futures_util::future::select_all;
 use konsul_state::{Changes, Index, WatchKind};
-use positions::Positions;
+use positions::IndexWaiters;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
 use std::thread::Thread;
@@ -29,11 +29,11 @@ use topics::Topics;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Topic {
     table: WatchKind,
-    name: Name,
+    name: TopicName,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Name {
+enum TopicName {
     Key(Box<[u8]>),
     Prefix(Box<[u8]>),
 }
@@ -41,28 +41,28 @@ enum Name {
 impl Topic {
     /// One key.
     pub fn key(table: WatchKind, key: &[u8]) -> Topic {
-        Topic { table, name: Name::Key(key.into()) }
+        Topic { table, name: TopicName::Key(key.into()) }
     }
 
     /// Every key with this prefix.
     pub fn prefix(table: WatchKind, prefix: &[u8]) -> Topic {
-        Topic { table, name: Name::Prefix(prefix.into()) }
+        Topic { table, name: TopicName::Prefix(prefix.into()) }
     }
 }
 
 /// Everything that tasks of this node wait for. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Watches {
-    shared: Arc<Shared>,
+    registry: Arc<WatchRegistry>,
 }
 
 /// A registration for some topics, until it is dropped.
 #[derive(Debug)]
 pub struct Watch {
-    shared: Arc<Shared>,
+    registry: Arc<WatchRegistry>,
     topics: Vec<(Topic, Arc<Subscribers>)>,
     /// The sum of the versions of all topics: it is greater after a change of any of them.
-    seen: u64,
+    seen_version_sum: u64,
 }
 
 /// When any of the topics of a watch changed last, while it or another one for the same topics exists. Cheap to clone.
@@ -72,14 +72,14 @@ pub struct LastChange {
 }
 
 #[derive(Debug)]
-struct Shared {
+struct WatchRegistry {
     /// How many watches there are.
-    waiting: AtomicUsize,
+    watch_count: AtomicUsize,
     /// By number of [`WatchKind`].
-    topics: [Topics; WatchKind::COUNT],
-    positions: Positions,
+    topics_by_kind: [Topics; WatchKind::COUNT],
+    index_waiters: IndexWaiters,
     /// The index published with the last change of the records about the cluster itself.
-    cluster: Sender<Index>,
+    cluster_changes: Sender<Index>,
 }
 
 /// The watches for one topic.
@@ -88,7 +88,7 @@ struct Subscribers {
     /// Counts changes, so that one between registration and the first `changed` is not lost.
     version: AtomicU64,
     /// The index published with the last change.
-    changed_at: AtomicU64,
+    last_change_index: AtomicU64,
     /// Guarded by the lock of the map that holds the topic.
     registrations: AtomicUsize,
     notify: Notify,
@@ -103,74 +103,74 @@ impl Default for Watches {
 impl Watches {
     /// Without any watch.
     pub fn new() -> Watches {
-        let shared = Shared {
-            waiting: AtomicUsize::new(0),
-            topics: Default::default(),
-            positions: Positions::default(),
-            cluster: Sender::new(Index::ZERO),
+        let shared = WatchRegistry {
+            watch_count: AtomicUsize::new(0),
+            topics_by_kind: Default::default(),
+            index_waiters: IndexWaiters::default(),
+            cluster_changes: Sender::new(Index::ZERO),
         };
-        Watches { shared: Arc::new(shared) }
+        Watches { registry: Arc::new(shared) }
     }
 
     /// After a commit: the state is now at `applied`, and this changed. Called by the one thread that applies.
     pub fn publish(&self, applied: Index, changes: &Changes) {
         // The fence pairs with the one in `subscribe`: either this thread sees the registration, or its owner sees the commit.
         fence(Ordering::SeqCst);
-        if self.shared.waiting.load(Ordering::SeqCst) > 0 && !changes.is_empty() {
-            self.shared.wake(applied, changes);
+        if self.registry.watch_count.load(Ordering::SeqCst) > 0 && !changes.is_empty() {
+            self.registry.wake(applied, changes);
         }
-        if changes.cluster || changes.all {
-            self.shared.cluster.send_replace(applied);
+        if changes.affects_cluster_metadata || changes.affects_everything {
+            self.registry.cluster_changes.send_replace(applied);
         }
         // After the topics: a task that sees `applied` sees every topic that changed up to it.
-        self.shared.positions.advance(applied);
+        self.registry.index_waiters.advance(applied);
     }
 
     /// Wakes every watch, although nothing changed but the permission to read.
     pub fn wake_all(&self) {
-        self.shared.wake(self.applied(), &Changes { all: true, ..Changes::default() });
+        self.registry.wake(self.applied_index(), &Changes { affects_everything: true, ..Changes::default() });
     }
 
     /// The index last published.
-    pub fn applied(&self) -> Index {
-        self.shared.positions.applied()
+    pub fn applied_index(&self) -> Index {
+        self.registry.index_waiters.applied_index()
     }
 
     /// Waits until the state is at `index` or beyond.
-    pub async fn applied_at_least(&self, index: Index) {
-        self.shared.positions.wait_for(index).await;
+    pub async fn until_applied(&self, index: Index) {
+        self.registry.index_waiters.wait_for(index).await;
     }
 
     /// The callers of the entries up to `index` are answered before the state is committed.
     pub(crate) fn mark_acked(&self, index: Index) {
-        self.shared.positions.mark_acked(index);
+        self.registry.index_waiters.mark_acked(index);
     }
 
     /// Names the thread that commits the state. It is unparked when a task begins to wait for an index.
     pub(crate) fn set_committer(&self, thread: Thread) {
-        self.shared.positions.set_committer(thread);
+        self.registry.index_waiters.set_committer(thread);
     }
 
     /// Returns whether a task waits for this index, or for an earlier one.
     pub(crate) fn is_awaited(&self, index: Index) -> bool {
-        self.shared.positions.is_awaited(index)
+        self.registry.index_waiters.is_awaited(index)
     }
 
     /// Waits until the state has every write that this node answered.
     pub async fn until_acked_applied(&self) {
-        self.shared.positions.until_acked_applied().await;
+        self.registry.index_waiters.until_acked_applied().await;
     }
 
     /// Registers for these topics; look at the state after this, never before.
     pub fn subscribe(&self, topics: Vec<Topic>) -> Watch {
-        self.shared.waiting.fetch_add(1, Ordering::SeqCst);
+        self.registry.watch_count.fetch_add(1, Ordering::SeqCst);
         let register = |topic: Topic| {
-            let subscribers = self.shared.of(topic.table).register(&topic.name);
+            let subscribers = self.registry.topics_of(topic.table).register(&topic.name);
             (topic, subscribers)
         };
         let topics = topics.into_iter().map(register).collect();
-        let mut watch = Watch { shared: self.shared.clone(), topics, seen: 0 };
-        watch.seen = watch.version();
+        let mut watch = Watch { registry: self.registry.clone(), topics, seen_version_sum: 0 };
+        watch.seen_version_sum = watch.version_sum();
         fence(Ordering::SeqCst);
         watch
     }
@@ -178,12 +178,12 @@ impl Watches {
     /// Changes whenever a join token, one of the cluster's own records or the mark of a node may have. Register, then
     /// look at the state, then wait.
     pub fn subscribe_cluster(&self) -> Receiver<Index> {
-        self.shared.cluster.subscribe()
+        self.registry.cluster_changes.subscribe()
     }
 
     /// How many watches there are now.
-    pub fn waiting(&self) -> usize {
-        self.shared.waiting.load(Ordering::SeqCst)
+    pub fn watch_count(&self) -> usize {
+        self.registry.watch_count.load(Ordering::SeqCst)
     }
 }
 
@@ -197,10 +197,10 @@ impl Watch {
             for notified in &mut notified {
                 notified.as_mut().enable();
             }
-            let version = self.version();
-            if version != self.seen {
+            let version = self.version_sum();
+            if version != self.seen_version_sum {
                 drop(notified);
-                self.seen = version;
+                self.seen_version_sum = version;
                 return;
             }
             if notified.is_empty() {
@@ -216,7 +216,7 @@ impl Watch {
         LastChange { topics: self.topics.iter().map(|(_, subscribers)| subscribers.clone()).collect() }
     }
 
-    fn version(&self) -> u64 {
+    fn version_sum(&self) -> u64 {
         self.topics.iter().map(|(_, subscribers)| subscribers.version.load(Ordering::SeqCst)).sum()
     }
 }
@@ -224,8 +224,8 @@ impl Watch {
 impl LastChange {
     /// The index published with the last change since the topics have had a watch; zero if there was none. What was read at
     /// this index or later, after a registration that still exists, is what the state holds.
-    pub fn at(&self) -> Index {
-        let changed_at = self.topics.iter().map(|subscribers| subscribers.changed_at.load(Ordering::SeqCst));
+    pub fn index(&self) -> Index {
+        let changed_at = self.topics.iter().map(|subscribers| subscribers.last_change_index.load(Ordering::SeqCst));
         Index::new(changed_at.max().unwrap_or(0))
     }
 }
@@ -233,30 +233,30 @@ impl LastChange {
 impl Drop for Watch {
     fn drop(&mut self) {
         for (topic, subscribers) in &self.topics {
-            self.shared.of(topic.table).unregister(&topic.name, subscribers);
+            self.registry.topics_of(topic.table).unregister(&topic.name, subscribers);
         }
-        self.shared.waiting.fetch_sub(1, Ordering::SeqCst);
+        self.registry.watch_count.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-impl Shared {
-    fn of(&self, table: WatchKind) -> &Topics {
-        &self.topics[table.number()]
+impl WatchRegistry {
+    fn topics_of(&self, table: WatchKind) -> &Topics {
+        &self.topics_by_kind[table.ordinal()]
     }
 
     /// Topics are collected under the locks and woken outside of them, because waking takes longer.
     fn wake(&self, applied: Index, changes: &Changes) {
         let mut touched = Vec::new();
-        if changes.all {
-            self.topics.iter().for_each(|topics| topics.collect_all(&mut touched));
+        if changes.affects_everything {
+            self.topics_by_kind.iter().for_each(|topics| topics.collect_all(&mut touched));
         } else {
-            self.of(WatchKind::Kv).collect(&changes.keys, &changes.trees, &mut touched);
+            self.topics_of(WatchKind::Kv).collect_affected(&changes.keys, &changes.deleted_prefixes, &mut touched);
             for (table, name) in &changes.rows {
-                self.of(*table).collect(std::slice::from_ref(name), &[], &mut touched);
+                self.topics_of(*table).collect_affected(std::slice::from_ref(name), &[], &mut touched);
             }
         }
         for subscribers in touched {
-            subscribers.changed_at.store(applied.get(), Ordering::SeqCst);
+            subscribers.last_change_index.store(applied.get(), Ordering::SeqCst);
             subscribers.version.fetch_add(1, Ordering::SeqCst);
             subscribers.notify.notify_waiters();
         }

@@ -14,12 +14,12 @@ use tokio::time::timeout;
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
-pub(super) struct Positions {
-    applied: AtomicU64,
+pub(super) struct IndexWaiters {
+    applied_index: AtomicU64,
     /// The last index whose callers were answered before the state was committed.
-    acked: AtomicU64,
+    acked_index: AtomicU64,
     /// The lowest index that a task waits for; `u64::MAX` without any task.
-    lowest: AtomicU64,
+    lowest_awaited_index: AtomicU64,
     queue: Mutex<Queue>,
 }
 
@@ -33,28 +33,28 @@ struct Queue {
 
 /// Takes its task out of the queue when the waiting future is dropped.
 struct QueueEntry<'p> {
-    positions: &'p Positions,
-    at: (u64, u64),
+    waiters: &'p IndexWaiters,
+    index_and_ticket: (u64, u64),
 }
 
-impl Default for Positions {
-    fn default() -> Positions {
-        Positions {
-            applied: AtomicU64::new(0),
-            acked: AtomicU64::new(0),
-            lowest: AtomicU64::new(u64::MAX),
+impl Default for IndexWaiters {
+    fn default() -> IndexWaiters {
+        IndexWaiters {
+            applied_index: AtomicU64::new(0),
+            acked_index: AtomicU64::new(0),
+            lowest_awaited_index: AtomicU64::new(u64::MAX),
             queue: Mutex::default(),
         }
     }
 }
 
-impl Positions {
-    pub(super) fn applied(&self) -> Index {
-        Index::new(self.applied.load(Ordering::SeqCst))
+impl IndexWaiters {
+    pub(super) fn applied_index(&self) -> Index {
+        Index::new(self.applied_index.load(Ordering::SeqCst))
     }
 
     pub(super) async fn wait_for(&self, index: Index) {
-        if self.applied() >= index {
+        if self.applied_index() >= index {
             return;
         }
         let Some((_place, reached)) = self.enqueue(index.get()) else {
@@ -69,25 +69,25 @@ impl Positions {
     }
 
     pub(super) fn is_awaited(&self, index: Index) -> bool {
-        self.lowest.load(Ordering::SeqCst) <= index.get()
+        self.lowest_awaited_index.load(Ordering::SeqCst) <= index.get()
     }
 
     pub(super) fn mark_acked(&self, index: Index) {
-        self.acked.store(index.get(), Ordering::SeqCst);
+        self.acked_index.store(index.get(), Ordering::SeqCst);
     }
 
     pub(super) async fn until_acked_applied(&self) {
-        let answered = Index::new(self.acked.load(Ordering::SeqCst));
-        if self.applied() < answered && timeout(COMMIT_WAIT_MAX, self.wait_for(answered)).await.is_err() {
+        let answered = Index::new(self.acked_index.load(Ordering::SeqCst));
+        if self.applied_index() < answered && timeout(COMMIT_WAIT_MAX, self.wait_for(answered)).await.is_err() {
             // The next reads do not wait for this disk.
-            self.acked.store(0, Ordering::SeqCst);
+            self.acked_index.store(0, Ordering::SeqCst);
         }
     }
 
     pub(super) fn advance(&self, applied: Index) {
-        self.applied.fetch_max(applied.get(), Ordering::SeqCst);
-        // Pairs with `enqueue`, which lowers `lowest` and then reads `applied`; here `applied` moves, then `lowest` is read.
-        if self.lowest.load(Ordering::SeqCst) > applied.get() {
+        self.applied_index.fetch_max(applied.get(), Ordering::SeqCst);
+        // Pairs with `enqueue`, which lowers `lowest_awaited_index` and then reads `applied`; here `applied` moves, then `lowest_awaited_index` is read.
+        if self.lowest_awaited_index.load(Ordering::SeqCst) > applied.get() {
             return;
         }
         let mut queue = lock(&self.queue);
@@ -98,44 +98,44 @@ impl Positions {
             // An error means that the waiting future was dropped meanwhile.
             first.remove().send(()).unwrap_or(());
         }
-        self.store_lowest(&queue);
+        self.update_lowest_awaited(&queue);
     }
 
     /// A place in the queue, or `None` if the state has reached the index.
     fn enqueue(&self, index: u64) -> Option<(QueueEntry<'_>, oneshot::Receiver<()>)> {
         let (sender, receiver) = oneshot::channel();
         let mut queue = lock(&self.queue);
-        let at = (index, queue.next_ticket);
+        let index_and_ticket = (index, queue.next_ticket);
         queue.next_ticket += 1;
-        queue.by_index.insert(at, sender);
-        let is_first = index < self.lowest.load(Ordering::SeqCst);
-        self.store_lowest(&queue);
-        // For a later index, the thread looks at `lowest` after it has applied the entries.
-        if is_first && index <= self.acked.load(Ordering::SeqCst) {
+        queue.by_index.insert(index_and_ticket, sender);
+        let is_first = index < self.lowest_awaited_index.load(Ordering::SeqCst);
+        self.update_lowest_awaited(&queue);
+        // For a later index, the thread looks at `lowest_awaited_index` after it has applied the entries.
+        if is_first && index <= self.acked_index.load(Ordering::SeqCst) {
             queue.committer.iter().for_each(Thread::unpark);
         }
-        let is_reached = self.applied.load(Ordering::SeqCst) >= index;
+        let is_reached = self.applied_index.load(Ordering::SeqCst) >= index;
         drop(queue);
-        let place = QueueEntry { positions: self, at };
+        let place = QueueEntry { waiters: self, index_and_ticket };
         (!is_reached).then_some((place, receiver))
     }
 
-    fn store_lowest(&self, queue: &Queue) {
+    fn update_lowest_awaited(&self, queue: &Queue) {
         let lowest = queue.by_index.first_key_value().map_or(u64::MAX, |(at, _)| at.0);
-        self.lowest.store(lowest, Ordering::SeqCst);
+        self.lowest_awaited_index.store(lowest, Ordering::SeqCst);
     }
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        lock(&self.queue).by_index.is_empty() && self.lowest.load(Ordering::SeqCst) == u64::MAX
+        lock(&self.queue).by_index.is_empty() && self.lowest_awaited_index.load(Ordering::SeqCst) == u64::MAX
     }
 }
 
 impl Drop for QueueEntry<'_> {
     fn drop(&mut self) {
-        let mut queue = lock(&self.positions.queue);
-        if queue.by_index.remove(&self.at).is_some() {
-            self.positions.store_lowest(&queue);
+        let mut queue = lock(&self.waiters.queue);
+        if queue.by_index.remove(&self.index_and_ticket).is_some() {
+            self.waiters.update_lowest_awaited(&queue);
         }
     }
 }

@@ -28,7 +28,7 @@ fn a_change_between_registration_and_the_first_wait_is_not_lost() {
     watches.publish(Index::new(5), &changed(&["a"]));
     assert!(fired(&mut watch));
     assert!(!fired(&mut watch), "one change wakes once");
-    assert_eq!(watch.last_change().at(), Index::new(5));
+    assert_eq!(watch.last_change().index(), Index::new(5));
 }
 
 #[tokio::test]
@@ -37,7 +37,7 @@ async fn a_sleeping_waiter_is_woken() {
     let mut watch = watches.subscribe(key("a"));
     let task = tokio::spawn(async move {
         watch.changed().await;
-        watch.last_change().at()
+        watch.last_change().index()
     });
     tokio::task::yield_now().await;
     watches.publish(Index::new(1), &changed(&["b"]));
@@ -90,7 +90,7 @@ fn a_deleted_tree_wakes_every_watch_inside_and_around_it() {
         (prefix("b"), false),
     ];
     let mut registered: Vec<_> = table.map(|(target, hit)| (watches.subscribe(target.clone()), target, hit)).into();
-    watches.publish(Index::new(1), &Changes { trees: vec![(*b"a/").into()], ..Changes::default() });
+    watches.publish(Index::new(1), &Changes { deleted_prefixes: vec![(*b"a/").into()], ..Changes::default() });
     for (watch, target, hit) in &mut registered {
         assert_eq!(fired(watch), *hit, "{target:?}");
     }
@@ -106,7 +106,7 @@ async fn a_watch_for_several_topics_is_woken_by_each_of_them() {
         let (at, ()) = tokio::join!(
             async {
                 watch.changed().await;
-                watch.last_change().at()
+                watch.last_change().index()
             },
             async { publisher.publish(Index::new(index), &changed(&changes)) }
         );
@@ -115,7 +115,7 @@ async fn a_watch_for_several_topics_is_woken_by_each_of_them() {
     watches.publish(Index::new(4), &changed(&["c", "x"]));
     assert!(!fired(&mut watch));
     drop(watch);
-    assert!(watches.shared.of(WatchKind::Kv).is_empty());
+    assert!(watches.registry.topics_of(WatchKind::Kv).is_empty());
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn a_restore_wakes_every_watch() {
     let watches = Watches::new();
     let mut one = watches.subscribe(key("a"));
     let mut two = watches.subscribe(prefix("x/"));
-    watches.publish(Index::new(1), &Changes { all: true, ..Changes::default() });
+    watches.publish(Index::new(1), &Changes { affects_everything: true, ..Changes::default() });
     assert!(fired(&mut one) && fired(&mut two));
 }
 
@@ -134,10 +134,10 @@ fn a_watch_of_the_cluster_is_woken_by_its_changes_only() {
     let mut key = watches.subscribe(key("a"));
     watches.publish(Index::new(1), &changed(&["a"]));
     assert!(!cluster.has_changed().unwrap() && fired(&mut key));
-    watches.publish(Index::new(2), &Changes { cluster: true, ..Changes::default() });
+    watches.publish(Index::new(2), &Changes { affects_cluster_metadata: true, ..Changes::default() });
     assert!(!fired(&mut key) && cluster.has_changed().unwrap());
     assert_eq!(*cluster.borrow_and_update(), Index::new(2));
-    watches.publish(Index::new(3), &Changes { all: true, ..Changes::default() });
+    watches.publish(Index::new(3), &Changes { affects_everything: true, ..Changes::default() });
     assert!(cluster.has_changed().unwrap());
 }
 
@@ -147,28 +147,28 @@ fn a_dropped_watch_leaves_nothing_behind() {
     let one = watches.subscribe(prefix("x/"));
     let mut two = watches.subscribe(prefix("x/"));
     let three = watches.subscribe(key("k"));
-    assert_eq!(watches.waiting(), 3);
+    assert_eq!(watches.watch_count(), 3);
     drop(one);
     watches.publish(Index::new(1), &changed(&["x/1"]));
     assert!(fired(&mut two), "the other registration stays");
     drop((two, three));
-    assert_eq!(watches.waiting(), 0);
-    assert!(watches.shared.of(WatchKind::Kv).is_empty());
+    assert_eq!(watches.watch_count(), 0);
+    assert!(watches.registry.topics_of(WatchKind::Kv).is_empty());
 }
 
 #[test]
 fn an_index_wakes_the_tasks_that_wait_for_it_and_no_others() {
     let watches = Watches::new();
-    let mut five = Box::pin(watches.applied_at_least(Index::new(5)));
-    let mut seven = Box::pin(watches.applied_at_least(Index::new(7)));
+    let mut five = Box::pin(watches.until_applied(Index::new(5)));
+    let mut seven = Box::pin(watches.until_applied(Index::new(7)));
     assert!((&mut five).now_or_never().is_none() && (&mut seven).now_or_never().is_none());
     watches.publish(Index::new(6), &Changes::default());
-    assert_eq!(watches.applied(), Index::new(6));
+    assert_eq!(watches.applied_index(), Index::new(6));
     assert!((&mut five).now_or_never().is_some());
     assert!((&mut seven).now_or_never().is_none());
     drop(seven);
-    assert!(watches.shared.positions.is_empty(), "a dropped future leaves the queue");
-    assert!(watches.applied_at_least(Index::new(6)).now_or_never().is_some());
+    assert!(watches.registry.index_waiters.is_empty(), "a dropped future leaves the queue");
+    assert!(watches.until_applied(Index::new(6)).now_or_never().is_some());
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn no_wake_up_is_lost_between_threads() {
                     // Look; sleep only if the state is not there yet. A lost wake-up hangs the test.
                     while state.load(Ordering::SeqCst) < round {
                         watch.changed().await;
-                        watches.applied_at_least(watch.last_change().at()).await;
+                        watches.until_applied(watch.last_change().index()).await;
                     }
                 }
             })
@@ -204,7 +204,7 @@ fn no_wake_up_is_lost_between_threads() {
             waiter.await.unwrap();
         }
     });
-    assert_eq!(watches.waiting(), 0);
+    assert_eq!(watches.watch_count(), 0);
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! The topics of one table that have a watch, found by the keys that changed.
 
-use super::{Name, Subscribers};
+use super::{Subscribers, TopicName};
 use konsul_api::sync::lock;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -13,36 +13,36 @@ const KEY_SHARDS: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct Topics {
     hasher: RandomState,
-    keys: [Mutex<ByName>; KEY_SHARDS],
+    key_shards: [Mutex<SubscribersByName>; KEY_SHARDS],
     prefixes: Mutex<Prefixes>,
     /// Number of registered prefixes; read without the lock to skip the search when it is zero.
     prefix_count: AtomicUsize,
 }
 
-type ByName = HashMap<Box<[u8]>, Arc<Subscribers>>;
+type SubscribersByName = HashMap<Box<[u8]>, Arc<Subscribers>>;
 
 #[derive(Debug, Default)]
 struct Prefixes {
-    by_name: ByName,
+    by_name: SubscribersByName,
     /// Length of a registered prefix → how many have it.
-    lengths: BTreeMap<usize, usize>,
+    count_by_length: BTreeMap<usize, usize>,
 }
 
 impl Topics {
-    fn key_shard(&self, key: &[u8]) -> &Mutex<ByName> {
+    fn key_shard(&self, key: &[u8]) -> &Mutex<SubscribersByName> {
         let mask = u64::try_from(KEY_SHARDS - 1).expect("a small number");
         let shard = usize::try_from(self.hasher.hash_one(key) & mask).expect("masked to a small number");
-        &self.keys[shard]
+        &self.key_shards[shard]
     }
 
-    pub(super) fn register(&self, name: &Name) -> Arc<Subscribers> {
+    pub(super) fn register(&self, name: &TopicName) -> Arc<Subscribers> {
         match name {
-            Name::Key(key) => join(&mut lock(self.key_shard(key)), key).0,
-            Name::Prefix(prefix) => {
+            TopicName::Key(key) => add_registration(&mut lock(self.key_shard(key)), key).0,
+            TopicName::Prefix(prefix) => {
                 let mut prefixes = lock(&self.prefixes);
-                let (subscribers, is_new) = join(&mut prefixes.by_name, prefix);
+                let (subscribers, is_new) = add_registration(&mut prefixes.by_name, prefix);
                 if is_new {
-                    *prefixes.lengths.entry(prefix.len()).or_insert(0) += 1;
+                    *prefixes.count_by_length.entry(prefix.len()).or_insert(0) += 1;
                     self.prefix_count.fetch_add(1, Ordering::SeqCst);
                 }
                 subscribers
@@ -50,51 +50,57 @@ impl Topics {
         }
     }
 
-    pub(super) fn unregister(&self, name: &Name, subscribers: &Subscribers) {
+    pub(super) fn unregister(&self, name: &TopicName, subscribers: &Subscribers) {
         match name {
-            Name::Key(key) => {
-                leave(&mut lock(self.key_shard(key)), key, subscribers);
+            TopicName::Key(key) => {
+                remove_registration(&mut lock(self.key_shard(key)), key, subscribers);
             }
-            Name::Prefix(prefix) => {
+            TopicName::Prefix(prefix) => {
                 let mut prefixes = lock(&self.prefixes);
-                if !leave(&mut prefixes.by_name, prefix, subscribers) {
+                if !remove_registration(&mut prefixes.by_name, prefix, subscribers) {
                     return;
                 }
                 self.prefix_count.fetch_sub(1, Ordering::SeqCst);
-                let same_length = prefixes.lengths.get_mut(&prefix.len()).expect("counted when it was registered");
+                let same_length =
+                    prefixes.count_by_length.get_mut(&prefix.len()).expect("counted when it was registered");
                 *same_length -= 1;
                 if *same_length == 0 {
-                    prefixes.lengths.remove(&prefix.len());
+                    prefixes.count_by_length.remove(&prefix.len());
                 }
             }
         }
     }
 
     pub(super) fn collect_all(&self, touched: &mut Vec<Arc<Subscribers>>) {
-        for shard in &self.keys {
+        for shard in &self.key_shards {
             touched.extend(lock(shard).values().cloned());
         }
         touched.extend(lock(&self.prefixes).by_name.values().cloned());
     }
 
     /// Topics that a change of these keys, or the deletion of these trees, concerns.
-    pub(super) fn collect(&self, keys: &[Box<[u8]>], trees: &[Box<[u8]>], touched: &mut Vec<Arc<Subscribers>>) {
+    pub(super) fn collect_affected(
+        &self,
+        keys: &[Box<[u8]>],
+        trees: &[Box<[u8]>],
+        touched: &mut Vec<Arc<Subscribers>>,
+    ) {
         for key in keys {
             touched.extend(lock(self.key_shard(key)).get(key).cloned());
         }
         if self.prefix_count.load(Ordering::SeqCst) > 0 {
-            lock(&self.prefixes).collect(keys, touched);
+            lock(&self.prefixes).collect_matching(keys, touched);
         }
         if !trees.is_empty() {
-            self.collect_under(trees, touched);
+            self.collect_overlapping(trees, touched);
         }
     }
 
     /// Topics inside of these trees, or around them.
-    fn collect_under(&self, trees: &[Box<[u8]>], touched: &mut Vec<Arc<Subscribers>>) {
+    fn collect_overlapping(&self, trees: &[Box<[u8]>], touched: &mut Vec<Arc<Subscribers>>) {
         let is_inside = |name: &[u8]| trees.iter().any(|tree| name.starts_with(tree));
         let is_around = |name: &[u8]| trees.iter().any(|tree| tree.starts_with(name));
-        for shard in &self.keys {
+        for shard in &self.key_shards {
             touched.extend(lock(shard).iter().filter(|(key, _)| is_inside(key)).map(|(_, found)| found.clone()));
         }
         let prefixes = lock(&self.prefixes);
@@ -105,17 +111,17 @@ impl Topics {
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         let prefixes = lock(&self.prefixes);
-        self.keys.iter().all(|shard| lock(shard).is_empty())
+        self.key_shards.iter().all(|shard| lock(shard).is_empty())
             && prefixes.by_name.is_empty()
-            && prefixes.lengths.is_empty()
+            && prefixes.count_by_length.is_empty()
             && self.prefix_count.load(Ordering::SeqCst) == 0
     }
 }
 
 impl Prefixes {
-    fn collect(&self, keys: &[Box<[u8]>], touched: &mut Vec<Arc<Subscribers>>) {
+    fn collect_matching(&self, keys: &[Box<[u8]>], touched: &mut Vec<Arc<Subscribers>>) {
         for key in keys {
-            for &length in self.lengths.keys().take_while(|length| **length <= key.len()) {
+            for &length in self.count_by_length.keys().take_while(|length| **length <= key.len()) {
                 touched.extend(self.by_name.get(&key[..length]).cloned());
             }
         }
@@ -123,7 +129,7 @@ impl Prefixes {
 }
 
 /// The topic of this name with one more registration, and whether it is new.
-fn join(by_name: &mut ByName, name: &[u8]) -> (Arc<Subscribers>, bool) {
+fn add_registration(by_name: &mut SubscribersByName, name: &[u8]) -> (Arc<Subscribers>, bool) {
     if let Some(subscribers) = by_name.get(name) {
         subscribers.registrations.fetch_add(1, Ordering::Relaxed);
         return (subscribers.clone(), false);
@@ -134,7 +140,7 @@ fn join(by_name: &mut ByName, name: &[u8]) -> (Arc<Subscribers>, bool) {
 }
 
 /// Takes one registration away, and returns whether it was the last one, with which the topic goes.
-fn leave(by_name: &mut ByName, name: &[u8], subscribers: &Subscribers) -> bool {
+fn remove_registration(by_name: &mut SubscribersByName, name: &[u8], subscribers: &Subscribers) -> bool {
     let is_last = subscribers.registrations.fetch_sub(1, Ordering::Relaxed) == 1;
     if is_last {
         by_name.remove(name);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 #[derive(Default)]
 pub(super) struct AckedWriteSurvives {
     /// The last number that was sent and the last that was acknowledged, by key.
-    written: BTreeMap<String, (u64, u64)>,
+    sent_and_acked_by_key: BTreeMap<String, (u64, u64)>,
 }
 
 impl Invariant for AckedWriteSurvives {
@@ -18,13 +18,13 @@ impl Invariant for AckedWriteSurvives {
     fn check(&mut self, event: &Event) -> Result<(), String> {
         match event {
             Event::WriteBegan { key, number } => {
-                self.written.entry(key.clone()).or_default().0 = *number;
+                self.sent_and_acked_by_key.entry(key.clone()).or_default().0 = *number;
             }
             Event::WriteAcknowledged { key, number } => {
-                self.written.entry(key.clone()).or_default().1 = *number;
+                self.sent_and_acked_by_key.entry(key.clone()).or_default().1 = *number;
             }
             Event::Left { node, key, number } => {
-                let (begun, acknowledged) = self.written.get(key).copied().unwrap_or_default();
+                let (begun, acknowledged) = self.sent_and_acked_by_key.get(key).copied().unwrap_or_default();
                 if !(acknowledged..=begun).contains(number) {
                     return Err(format!(
                         "{key} on node {node}: {number}; acknowledged was {acknowledged}, begun {begun}"

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub(super) struct DeletedTokensAreWorthNothing {
-    deleted: BTreeSet<u64>,
+    deleted_tokens: BTreeSet<u64>,
     /// Uses that began after the deletion of their token, with that token.
-    late: BTreeMap<u64, u64>,
+    deleted_token_by_use: BTreeMap<u64, u64>,
 }
 
 impl Invariant for DeletedTokensAreWorthNothing {
@@ -17,12 +17,12 @@ impl Invariant for DeletedTokensAreWorthNothing {
 
     fn check(&mut self, event: &Event) -> Result<(), String> {
         match event {
-            Event::TokenDeleted { token } => drop(self.deleted.insert(*token)),
-            Event::TokenShown { token, number } if self.deleted.contains(token) => {
-                self.late.insert(*number, *token);
+            Event::TokenDeleted { token } => drop(self.deleted_tokens.insert(*token)),
+            Event::TokenShown { token, number } if self.deleted_tokens.contains(token) => {
+                self.deleted_token_by_use.insert(*number, *token);
             }
             Event::TokenAccepted { number, .. } => {
-                if let Some(token) = self.late.get(number) {
+                if let Some(token) = self.deleted_token_by_use.get(number) {
                     return Err(format!("token {token} was accepted after its deletion was acknowledged"));
                 }
             }

@@ -3,9 +3,9 @@
 use crate::event::{Event, Invariant};
 
 #[derive(Default)]
-pub(super) struct GuardedWritesAreJudged;
+pub(super) struct NoWriteBypassesAcl;
 
-impl Invariant for GuardedWritesAreJudged {
+impl Invariant for NoWriteBypassesAcl {
     fn name(&self) -> &'static str {
         "guarded_writes_are_judged"
     }

@@ -22,11 +22,11 @@ pub(crate) fn all() -> Vec<Box<dyn Invariant>> {
         Box::<acked_write_survives::AckedWriteSurvives>::default(),
         Box::<reads_are_linearizable::ReadsAreLinearizable>::default(),
         Box::<states_agree::StatesAgree>::default(),
-        Box::<one_holder::OneHolder>::default(),
-        Box::<newcomers_know_enough::NewcomersKnowEnough>::default(),
+        Box::<one_holder::OneLockHolder>::default(),
+        Box::<newcomers_know_enough::NewcomersCatchUpFirst>::default(),
         Box::<deleted_tokens_are_worth_nothing::DeletedTokensAreWorthNothing>::default(),
         Box::<ended_sessions_hold_nothing::EndedSessionsHoldNothing>::default(),
         Box::<writes_have_indexes_of_their_own::WritesHaveIndexesOfTheirOwn>::default(),
-        Box::<guarded_writes_are_judged::GuardedWritesAreJudged>::default(),
+        Box::<guarded_writes_are_judged::NoWriteBypassesAcl>::default(),
     ]
 }

@@ -5,12 +5,12 @@ use crate::event::{Event, Invariant};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
-pub(super) struct NewcomersKnowEnough {
+pub(super) struct NewcomersCatchUpFirst {
     /// The applied index of the leader when it first admitted each node. A later attempt to join may have been the successful one.
-    admitted: BTreeMap<u64, u64>,
+    admission_index_by_node: BTreeMap<u64, u64>,
 }
 
-impl Invariant for NewcomersKnowEnough {
+impl Invariant for NewcomersCatchUpFirst {
     fn name(&self) -> &'static str {
         "newcomers_know_enough"
     }
@@ -18,10 +18,10 @@ impl Invariant for NewcomersKnowEnough {
     fn check(&mut self, event: &Event) -> Result<(), String> {
         match event {
             Event::Admitted { node, index } => {
-                self.admitted.entry(*node).or_insert(*index);
+                self.admission_index_by_node.entry(*node).or_insert(*index);
                 Ok(())
             }
-            Event::Answered { node, applied } => match self.admitted.get(node) {
+            Event::Answered { node, applied } => match self.admission_index_by_node.get(node) {
                 Some(needed) if applied >= needed => Ok(()),
                 needed => {
                     Err(format!("node {node} answers at index {applied}; the leader had {needed:?} when it joined"))

@@ -4,13 +4,13 @@
 use crate::event::{Event, Invariant};
 
 #[derive(Default)]
-pub(super) struct OneHolder {
-    holder: Option<u64>,
+pub(super) struct OneLockHolder {
+    holder_session: Option<u64>,
     /// The session and the fencing token of the last lock.
-    last: (u64, u64),
+    last_session_and_token: (u64, u64),
 }
 
-impl Invariant for OneHolder {
+impl Invariant for OneLockHolder {
     fn name(&self) -> &'static str {
         "one_holder"
     }
@@ -18,18 +18,18 @@ impl Invariant for OneHolder {
     fn check(&mut self, event: &Event) -> Result<(), String> {
         match event {
             Event::LockTaken { session, token } => {
-                if let Some(holder) = self.holder.filter(|holder| holder != session) {
+                if let Some(holder) = self.holder_session.filter(|holder| holder != session) {
                     return Err(format!("session {session:x} got the lock while {holder:x} held it"));
                 }
                 // A client that could not release its lock still holds it, with the same token.
-                let (of, last) = self.last;
+                let (of, last) = self.last_session_and_token;
                 if *token < last || (*token == last && of != *session) {
                     return Err(format!("session {session:x} got the token {token} after {last}"));
                 }
-                (self.holder, self.last) = (Some(*session), (*session, *token));
+                (self.holder_session, self.last_session_and_token) = (Some(*session), (*session, *token));
             }
             Event::LockLeft { session } => {
-                self.holder.take_if(|holder| holder == session);
+                self.holder_session.take_if(|holder| holder == session);
             }
             _ => {}
         }

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 #[derive(Default)]
 pub(super) struct ReadsAreLinearizable {
     /// The last number that was sent and the highest one that a client has seen, by key.
-    known: BTreeMap<String, (u64, u64)>,
+    sent_and_seen_by_key: BTreeMap<String, (u64, u64)>,
     /// The lowest number that each read may return.
-    reads: BTreeMap<u64, u64>,
+    lowest_allowed_by_read: BTreeMap<u64, u64>,
 }
 
 impl Invariant for ReadsAreLinearizable {
@@ -20,18 +20,19 @@ impl Invariant for ReadsAreLinearizable {
     fn check(&mut self, event: &Event) -> Result<(), String> {
         match event {
             Event::WriteBegan { key, number } => {
-                self.known.entry(key.clone()).or_default().0 = *number;
+                self.sent_and_seen_by_key.entry(key.clone()).or_default().0 = *number;
             }
             Event::WriteAcknowledged { key, number } => {
-                let known = &mut self.known.entry(key.clone()).or_default().1;
+                let known = &mut self.sent_and_seen_by_key.entry(key.clone()).or_default().1;
                 *known = (*known).max(*number);
             }
             Event::ReadBegan { read, key, .. } => {
-                self.reads.insert(*read, self.known.get(key).map_or(0, |(_, known)| *known));
+                self.lowest_allowed_by_read
+                    .insert(*read, self.sent_and_seen_by_key.get(key).map_or(0, |(_, known)| *known));
             }
             Event::ReadEnded { read, node, key, number } => {
-                let least = self.reads.remove(read).unwrap_or_default();
-                let (begun, known) = self.known.entry(key.clone()).or_default();
+                let least = self.lowest_allowed_by_read.remove(read).unwrap_or_default();
+                let (begun, known) = self.sent_and_seen_by_key.entry(key.clone()).or_default();
                 if !(least..=*begun).contains(number) {
                     return Err(format!("node {node} read {number} from {key}; known was {least}, begun {begun}"));
                 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 #[derive(Default)]
 pub(super) struct StatesAgree {
-    digests: BTreeMap<u64, (u64, Digest)>,
+    digest_by_index: BTreeMap<u64, (u64, Digest)>,
 }
 
 impl Invariant for StatesAgree {
@@ -16,7 +16,7 @@ impl Invariant for StatesAgree {
 
     fn check(&mut self, event: &Event) -> Result<(), String> {
         let Event::State { node, index, digest } = event else { return Ok(()) };
-        let (first, same) = self.digests.entry(*index).or_insert((*node, *digest));
+        let (first, same) = self.digest_by_index.entry(*index).or_insert((*node, *digest));
         if same == digest {
             return Ok(());
         }

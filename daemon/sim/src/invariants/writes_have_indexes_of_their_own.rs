@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 #[derive(Default)]
 pub(super) struct WritesHaveIndexesOfTheirOwn {
     /// The number of the write, by key and index.
-    written: BTreeMap<(String, u64), u64>,
+    write_by_key_and_index: BTreeMap<(String, u64), u64>,
 }
 
 impl Invariant for WritesHaveIndexesOfTheirOwn {
@@ -16,7 +16,7 @@ impl Invariant for WritesHaveIndexesOfTheirOwn {
 
     fn check(&mut self, event: &Event) -> Result<(), String> {
         let Event::RowWritten { key, index, number } = event else { return Ok(()) };
-        let first = *self.written.entry((key.clone(), *index)).or_insert(*number);
+        let first = *self.write_by_key_and_index.entry((key.clone(), *index)).or_insert(*number);
         if first == *number {
             return Ok(());
         }

@@ -14,8 +14,8 @@ use std::fs;
 const SEED: u64 = 0x6b6f_6e73_756c;
 
 /// Returns a state with keys, a cluster, and a log position.
-fn state(dir: &Path, keys: u64) -> Scratch {
-    let scratch = Scratch::create(dir).unwrap();
+fn state(dir: &Path, keys: u64) -> ScratchState {
+    let scratch = ScratchState::create(dir).unwrap();
     let mut batch = scratch.store().batch().unwrap();
     let encoded = |command: &Command<'_>| {
         let mut bytes = Vec::new();
@@ -29,12 +29,12 @@ fn state(dir: &Path, keys: u64) -> Scratch {
         batch.apply(Index::new(2 + n), &encoded(&Command::Kv(set))).unwrap();
     }
     let last = LogId::new(CommittedLeaderId { term: 3, node_id: 1 }, 1 + keys);
-    let node = NodeInfo { name: "n1".to_owned(), rpc: "h:8300".to_owned(), http: String::new() };
+    let node = NodeInfo { name: "n1".to_owned(), peer_address: "h:8300".to_owned(), http_url: String::new() };
     let members = crate::raft_types::Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, node)])).unwrap();
     let (mut id, mut membership) = (Writer::new(), Writer::new());
     codec::put_log_id(&mut id, &last);
     codec::put_stored_membership(&mut membership, &StoredMembership::new(Some(last), members));
-    batch.set_position(Index::new(last.index), &id.into_vec(), Some(&membership.into_vec())).unwrap();
+    batch.set_raft_position(Index::new(last.index), &id.into_vec(), Some(&membership.into_vec())).unwrap();
     batch.commit().unwrap();
     scratch
 }
@@ -44,7 +44,7 @@ fn empty_file(path: &Path) -> File {
 }
 
 /// Returns the header and the bytes of an archive of that state.
-fn archived(dir: &Path, state: &Scratch) -> (Header, Vec<u8>) {
+fn archived(dir: &Path, state: &ScratchState) -> (Header, Vec<u8>) {
     let maker = Creator {
         cluster_id: [7; 16],
         epoch: 2,

@@ -4,7 +4,7 @@
 
 use crate::backup::Origin;
 use crate::backup::consul::state_file::{FileSummary, StateFileError, StateReader};
-use crate::durable::unnamed_file;
+use crate::durable::create_unnamed_file;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use konsul_api::number::to_u64;
 use konsul_api::text::hex;
@@ -227,7 +227,7 @@ fn read_small_file(name: &'static str, entry: impl Read) -> Result<Vec<u8>, Arch
 
 /// Copies the state into a file of its own, and computes its hash.
 fn spool(mut entry: impl Read, dir: &Path, bytes_max: u64) -> Result<(File, [u8; 32]), ArchiveError> {
-    let mut file = unnamed_file(dir).map_err(|source| ArchiveError::WorkFile { source })?;
+    let mut file = create_unnamed_file(dir).map_err(|source| ArchiveError::WorkFile { source })?;
     let mut hash = Sha256::new();
     let mut chunk = vec![0; 64 * 1024];
     let mut bytes = 0;
@@ -276,7 +276,7 @@ mod tests {
     }
 
     fn packed(dir: &Path, keys: usize) -> Vec<u8> {
-        let file = unnamed_file(dir).unwrap();
+        let file = create_unnamed_file(dir).unwrap();
         let mut writer = StateWriter::start(&file).unwrap();
         for n in 0..keys {
             let key = format!("key-{n:05}");
@@ -298,7 +298,7 @@ mod tests {
     }
 
     fn unpacked(dir: &Path, archive: &[u8]) -> Result<VerifiedState, ArchiveError> {
-        let mut file = unnamed_file(dir).unwrap();
+        let mut file = create_unnamed_file(dir).unwrap();
         file.write_all(archive).unwrap();
         unpack(file, dir, LIMITS)
     }
@@ -409,7 +409,7 @@ mod tests {
     #[test]
     fn an_archive_of_consul_itself_is_refused_with_advice() {
         let dir = tempfile::tempdir().unwrap();
-        let mut file = unnamed_file(dir.path()).unwrap();
+        let mut file = create_unnamed_file(dir.path()).unwrap();
         let state = b"\x82\xa9LastIndex";
         file.write_all(state).unwrap();
         let written = FileSummary { bytes: to_u64(state.len()), sha256: Sha256::digest(state).into() };
@@ -423,7 +423,7 @@ mod tests {
     fn a_mangled_archive_is_refused_without_a_panic() {
         let dir = tempfile::tempdir().unwrap();
         fuzz(&[packed(dir.path(), 2)], |bytes| {
-            let mut file = unnamed_file(dir.path()).unwrap();
+            let mut file = create_unnamed_file(dir.path()).unwrap();
             file.write_all(bytes).unwrap();
             drop(unpack(file, dir.path(), LIMITS));
         });

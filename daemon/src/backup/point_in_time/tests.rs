@@ -6,12 +6,12 @@ const NOW_MS: u64 = 1_000_000;
 
 /// Returns an entry that a leader accepts whose clock is right.
 fn at(ms: u64) -> AcceptTime {
-    At(Times { wall_ms: ms, cluster_ms: ms })
+    At(CommandTimes { wall_ms: ms, cluster_ms: ms })
 }
 
 /// Returns an entry that a leader accepts at `ms` while its clock says `wall_ms`.
 fn with_wrong_clock(wall_ms: u64, ms: u64) -> AcceptTime {
-    At(Times { wall_ms, cluster_ms: ms })
+    At(CommandTimes { wall_ms, cluster_ms: ms })
 }
 
 /// Returns the decision for a log that follows an archive with last entry 10, whose last command was accepted at 100.
@@ -25,7 +25,8 @@ fn decided_from(
     entries: &[AcceptTime],
     present: Option<u64>,
 ) -> Result<(u64, u64), PointError> {
-    let mut search = PointSearch::after_archive(10, Times { wall_ms: base_ms, cluster_ms: base_ms }, until, NOW_MS)?;
+    let mut search =
+        PointSearch::after_archive(10, CommandTimes { wall_ms: base_ms, cluster_ms: base_ms }, until, NOW_MS)?;
     (11..).zip(entries).for_each(|(index, accepted)| search.add(EntryStamp { index, accepted: *accepted }));
     search.decide(present).map(|reached| (reached.index, reached.later_entries))
 }
@@ -117,7 +118,7 @@ fn a_time_in_the_future_is_not_used_for_its_entry() {
 #[test]
 fn a_clock_that_was_far_behind_and_has_returned_hides_no_earlier_point_in_time() {
     const YEAR_MS: u64 = 365 * 24 * 3_600_000;
-    let times = |year: u64, ms| Times { wall_ms: year * YEAR_MS + ms, cluster_ms: ms };
+    let times = |year: u64, ms| CommandTimes { wall_ms: year * YEAR_MS + ms, cluster_ms: ms };
     // The entries are ten seconds apart, and have the dates of these years.
     let reached = |years: &[u64], ms| {
         let mut search =

@@ -1,6 +1,6 @@
 use super::*;
-use crate::raft_types::{CommittedLeaderId, LogId, Proposal};
-use konsul_state::{Command, KvWrite, Times, stamp};
+use crate::raft_types::{CommittedLeaderId, EncodedCommand, LogId};
+use konsul_state::{Command, CommandTimes, KvWrite, prepend_times};
 
 const FIRST: Lineage = Lineage { cluster_id: [7; 16], epoch: 2, previous: [0; 32] };
 
@@ -9,9 +9,9 @@ fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
     let entry = |index: u64| {
         let mut command = Vec::new();
         Command::Kv(KvWrite::Set { key: b"a", value: &index.to_le_bytes(), flags: 0 }).encode(&mut command);
-        let command = stamp(Times { wall_ms: 10 * index, cluster_ms: index }, &command);
+        let command = prepend_times(CommandTimes { wall_ms: 10 * index, cluster_ms: index }, &command);
         let log_id = LogId::new(CommittedLeaderId { term: 3, node_id: 1 }, index);
-        Entry { log_id, payload: EntryPayload::Normal(Proposal(command.into())) }
+        Entry { log_id, payload: EntryPayload::Normal(EncodedCommand(command.into())) }
     };
     indexes.map(entry).collect()
 }

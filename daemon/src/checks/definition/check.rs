@@ -94,7 +94,7 @@ impl Object<'_> for StandaloneCheck {
 impl CheckFields {
     /// The fields that every check may have.
     fn common_fields(&mut self, list: &mut FieldList<'_>) {
-        let statuses = CheckStatus::ALL.map(CheckStatus::word);
+        let statuses = CheckStatus::ALL.map(CheckStatus::api_name);
         list.field("Name", &mut self.name, "A name for display.");
         list.field("Notes", &mut self.notes, "Free text.");
         list.one_of("Status", &mut self.status, &statuses, "The status until the first result. Default: critical.");
@@ -181,14 +181,14 @@ impl CheckFields {
             name: self.name.clone(),
             notes: self.notes.clone(),
             service_id: self.service_id.clone(),
-            status: CheckStatus::from_word(&self.status),
+            status: CheckStatus::from_api_name(&self.status),
             job,
         })
     }
 
     /// Rejects an unknown status with the message `text`.
     pub(super) fn refuse_status(&self, table: Value<'_>, text: &str) -> Result<(), JsonError> {
-        let is_known = self.status.is_empty() || CheckStatus::from_word(&self.status).is_some();
+        let is_known = self.status.is_empty() || CheckStatus::from_api_name(&self.status).is_some();
         if is_known { Ok(()) } else { Err(invalid(table, "Status", text)) }
     }
 

@@ -190,9 +190,8 @@ fn toml_value(to: &mut ConvertedJson, value: &Spanned<DeValue<'_>>) -> Result<()
 }
 
 fn from_hcl(text: &str) -> Result<ConvertedJson, DocumentError> {
-    let fields = hcl::parse(text, hcl::Dialect::Definitions).map_err(|hcl::SyntaxError { at, why }| DocumentError {
-        line: line_of(text, at),
-        why: format!("not valid HCL: {why}"),
+    let fields = hcl::parse(text, hcl::Dialect::StrictDefinitions).map_err(|hcl::SyntaxError { offset, reason }| {
+        DocumentError { line: line_of(text, offset), why: format!("not valid HCL: {reason}") }
     })?;
     let mut to = ConvertedJson::default();
     hcl_object(&mut to, &fields)?;
@@ -218,22 +217,26 @@ fn hcl_object(to: &mut ConvertedJson, fields: &[(String, hcl::Value)]) -> Result
 /// Returns what a block or a list adds to a joined list; `None`: the value is neither.
 fn hcl_elements(value: &hcl::Value) -> Option<&[hcl::Value]> {
     match &value.kind {
-        hcl::Kind::List(elements) => Some(elements),
-        hcl::Kind::Object(_) => Some(std::slice::from_ref(value)),
-        hcl::Kind::Null | hcl::Kind::Flag(_) | hcl::Kind::Integer(_) | hcl::Kind::Float(_) | hcl::Kind::Text(_) => None,
+        hcl::ValueKind::List(elements) => Some(elements),
+        hcl::ValueKind::Object(_) => Some(std::slice::from_ref(value)),
+        hcl::ValueKind::Null
+        | hcl::ValueKind::Bool(_)
+        | hcl::ValueKind::Integer(_)
+        | hcl::ValueKind::Float(_)
+        | hcl::ValueKind::Text(_) => None,
     }
 }
 
 fn hcl_value(to: &mut ConvertedJson, value: &hcl::Value) -> Result<(), DocumentError> {
-    to.record_offset(Some(value.at..value.at));
+    to.record_offset(Some(value.offset..value.offset));
     match &value.kind {
-        hcl::Kind::Null => to.json.extend_from_slice(b"null"),
-        hcl::Kind::Flag(flag) => to.scalar(flag),
-        hcl::Kind::Integer(number) => to.scalar(number),
-        hcl::Kind::Float(number) => to.scalar(number),
-        hcl::Kind::Text(text) => to.scalar(text),
-        hcl::Kind::List(elements) => return to.write_bracketed(*b"[]", elements, hcl_value),
-        hcl::Kind::Object(fields) => return hcl_object(to, fields),
+        hcl::ValueKind::Null => to.json.extend_from_slice(b"null"),
+        hcl::ValueKind::Bool(flag) => to.scalar(flag),
+        hcl::ValueKind::Integer(number) => to.scalar(number),
+        hcl::ValueKind::Float(number) => to.scalar(number),
+        hcl::ValueKind::Text(text) => to.scalar(text),
+        hcl::ValueKind::List(elements) => return to.write_bracketed(*b"[]", elements, hcl_value),
+        hcl::ValueKind::Object(fields) => return hcl_object(to, fields),
     }
     Ok(())
 }

@@ -123,7 +123,7 @@ impl Job {
 
     /// Returns the fields of a check that define this job, with Consul's names. Some of them may be empty.
     pub fn definition(&self) -> Value {
-        let duration = |duration: Duration| (!duration.is_zero()).then(|| go::text(duration));
+        let duration = |duration: Duration| (!duration.is_zero()).then(|| go::format_like_go(duration));
         let mut definition = self.probe.definition();
         definition["Interval"] = duration(self.interval).into();
         definition["Timeout"] = duration(self.timeout).into();
@@ -160,7 +160,7 @@ impl Probe {
             definition
         };
         match self {
-            Probe::Ttl(ttl) => json!({ "TTL": go::text(*ttl) }),
+            Probe::Ttl(ttl) => json!({ "TTL": go::format_like_go(*ttl) }),
             Probe::Http(http) => json!({ "HTTP": http.url, "Method": http.method, "Header": http.header,
                 "Body": http.body, "TLSSkipVerify": http.tls_skip_verify, "TLSServerName": http.tls_server_name,
                 "DisableRedirects": http.disable_redirects }),
@@ -184,7 +184,7 @@ mod duration {
     use super::{Deserialize, Deserializer, Duration, Serializer, de, go};
 
     pub(super) fn serialize<S: Serializer>(duration: &Duration, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&go::text(*duration))
+        to.serialize_str(&go::format_like_go(*duration))
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {

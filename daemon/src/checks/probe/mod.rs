@@ -39,7 +39,7 @@ impl CheckResult {
     }
 
     fn timed_out(after: Duration) -> CheckResult {
-        CheckResult::critical(format!("Timed out ({}) running check", duration::text(after)))
+        CheckResult::critical(format!("Timed out ({}) running check", duration::format_like_go(after)))
     }
 }
 

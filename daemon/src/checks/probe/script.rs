@@ -39,7 +39,10 @@ pub(super) async fn run(args: &[String], limit: Duration, output_bytes_max: usiz
         Err(_elapsed) => {
             let text = output.text_with_note();
             let gap = if text.is_empty() { "" } else { "\n\n" };
-            Ok(CheckResult::critical(format!("Timed out ({}) running check{gap}{text}", duration::text(limit))))
+            Ok(CheckResult::critical(format!(
+                "Timed out ({}) running check{gap}{text}",
+                duration::format_like_go(limit)
+            )))
         }
     }
 }

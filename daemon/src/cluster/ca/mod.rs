@@ -11,7 +11,7 @@ pub use csr::{CsrError, ProvenKey};
 pub use record::{BRIDGES_KEY, Bridge, CaRecord, Generation, KEY, RotationError, Stage};
 pub use sealing::{SealingError, SealingKey, SealingKeyId, SealingKeys};
 
-use crate::tls::{self, CertInfo, MemberId, NODE_URI, Validity, is_node_name};
+use crate::tls::{self, CertInfo, MemberId, NODE_URI_PREFIX, Validity, is_node_name};
 use konsul_api::time::millis;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -106,7 +106,7 @@ impl Ca {
     }
 
     fn of(certificate: CertificateDer<'static>, key: KeyPair) -> Result<Ca, CaError> {
-        let facts = CertInfo::of(&certificate).map_err(CaError::Certificate)?;
+        let facts = CertInfo::parse(&certificate).map_err(CaError::Certificate)?;
         if spki_sha256(&key) != facts.spki_sha256 {
             return Err(CaError::KeyMismatch);
         }
@@ -169,14 +169,15 @@ impl Ca {
         }
         let ca_ends_ms = self.facts.validity.not_after_ms;
         if term.now_ms >= ca_ends_ms {
-            return Err(CaError::Expired { not_after: tls::date(ca_ends_ms) });
+            return Err(CaError::Expired { not_after: tls::format_date(ca_ends_ms) });
         }
         let left = Duration::from_millis(ca_ends_ms - term.now_ms);
         let mut params = params(&subject.name, IssuePeriod { lifetime: term.lifetime.min(left), ..term })?;
         let uri = |text: String| -> Result<SanType, CaError> {
             Ok(SanType::URI(text.as_str().try_into().map_err(crypto_error("write the node's URI"))?))
         };
-        params.subject_alt_names = vec![uri(format!("{NODE_URI}{}", subject.name))?, uri(subject.member.to_string())?];
+        params.subject_alt_names =
+            vec![uri(format!("{NODE_URI_PREFIX}{}", subject.name))?, uri(subject.member.to_string())?];
         params.subject_alt_names.extend(subject.host_names());
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;

@@ -21,7 +21,7 @@ fn term(lifetime: Duration) -> IssuePeriod {
 fn accepted(roots: &[&CertificateDer<'static>], chain: &[&CertificateDer<'static>], at_ms: u64) -> bool {
     let mut store = RootCertStore::empty();
     roots.iter().for_each(|root| store.add((*root).clone()).unwrap());
-    let provider = tls::provider();
+    let provider = tls::crypto_provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(store), provider).build().unwrap();
     let between: Vec<_> = chain[1..].iter().map(|certificate| (*certificate).clone()).collect();
     verifier.verify_client_cert(chain[0], &between, UnixTime::since_unix_epoch(Duration::from_millis(at_ms))).is_ok()
@@ -32,8 +32,8 @@ fn a_certificate_names_its_member_and_is_trusted_only_while_valid() {
     let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
     let (_, csr) = new_csr().unwrap();
     let certificate = ca.issue(&csr, &subject(9, "n9"), term(3 * DAY)).unwrap();
-    let facts = CertInfo::of(&certificate).unwrap();
-    let certified = facts.certified.unwrap();
+    let facts = CertInfo::parse(&certificate).unwrap();
+    let certified = facts.identity.unwrap();
     assert_eq!((certified.name.as_str(), certified.member), ("n9", Some(subject(9, "n9").member)));
     let three_days_ms = 3 * 24 * 3_600_000;
     assert_eq!(facts.validity.not_before_ms, NOW_MS - three_days_ms, "clocks differ");
@@ -41,7 +41,7 @@ fn a_certificate_names_its_member_and_is_trusted_only_while_valid() {
     assert_eq!(lifetime_of(facts.validity), 3 * DAY);
     assert_eq!(
         (facts.issuer_key_id.is_some(), facts.issuer_key_id),
-        (true, CertInfo::of(ca.certificate()).unwrap().key_id)
+        (true, CertInfo::parse(ca.certificate()).unwrap().key_id)
     );
     let good_at = |at| accepted(&[ca.certificate()], &[&certificate], at);
     assert!(good_at(NOW_MS) && good_at(NOW_MS - three_days_ms) && good_at(facts.validity.not_after_ms));
@@ -67,7 +67,7 @@ fn nothing_but_the_key_is_taken_from_a_request() {
     let names = &parsed.subject_alternative_name().unwrap().unwrap().value.general_names;
     let uris = names.iter().filter(|name| matches!(name, GeneralName::URI(_))).count();
     assert_eq!(uris, 2, "{names:?}");
-    let hosts = CertInfo::of(&certificate).unwrap().hosts;
+    let hosts = CertInfo::parse(&certificate).unwrap().hosts;
     assert_eq!(hosts, ["n9", "localhost", "127.0.0.1", "::1", "n9.node.consul", "consul.service.consul"]);
     assert!(!parsed.basic_constraints().unwrap().is_some_and(|constraints| constraints.value.ca));
     let uses = parsed.extended_key_usage().unwrap().unwrap().value;
@@ -115,7 +115,7 @@ fn a_certificate_is_backdated_by_its_lifetime_up_to_a_year() {
     let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
     for (lifetime, before) in [(DAY / 2880, DAY / 2880), (3 * DAY, 3 * DAY), (1000 * DAY, 365 * DAY)] {
         let certificate = ca.issue(&new_csr().unwrap().1, &subject(1, "n1"), term(lifetime)).unwrap();
-        let validity = CertInfo::of(&certificate).unwrap().validity;
+        let validity = CertInfo::parse(&certificate).unwrap().validity;
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap();
         assert_eq!((validity.not_before_ms, validity.not_after_ms), (NOW_MS - ms(before), NOW_MS + ms(lifetime)));
         assert_eq!(lifetime_of(validity), lifetime);
@@ -125,10 +125,10 @@ fn a_certificate_is_backdated_by_its_lifetime_up_to_a_year() {
 #[test]
 fn a_ca_signs_nothing_that_outlives_it_nor_after_its_end() {
     let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
-    let end_ms = CertInfo::of(ca.certificate()).unwrap().validity.not_after_ms;
+    let end_ms = CertInfo::parse(ca.certificate()).unwrap().validity.not_after_ms;
     let csr = new_csr().unwrap().1;
     let last = ca.issue(&csr, &subject(1, "n1"), IssuePeriod { now_ms: end_ms - 60_000, lifetime: DAY }).unwrap();
-    assert_eq!(CertInfo::of(&last).unwrap().validity.not_after_ms, end_ms);
+    assert_eq!(CertInfo::parse(&last).unwrap().validity.not_after_ms, end_ms);
     let late = ca.issue(&csr, &subject(1, "n1"), IssuePeriod { now_ms: end_ms, lifetime: DAY });
     assert!(matches!(late, Err(CaError::Expired { .. })));
     for name in ["", "a/b", "ä", &"x".repeat(64)] {

@@ -75,7 +75,7 @@ impl AgentNames {
     /// which one has it.
     fn replaces_agent(&self, view: &View, host: Applicant<'_>) -> Result<Decision, StateError> {
         let Applicant { name, spki, .. } = host;
-        if view.agent_host(name)?.is_some_and(|known| known.value.spki == *spki) {
+        if view.agent_host(name)?.is_some_and(|known| known.value.spki_hash == *spki) {
             return Ok(Decision::Granted);
         }
         let is_alive = !is_critical(view, name)?;

@@ -7,7 +7,7 @@ use crate::cluster::audit::Refusal;
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::{JoinRequest, JoinResponse};
 use crate::peer::{Encryption, PeerIdentity};
-use crate::raft::{AdmitError, ReportedVersion};
+use crate::raft::{AdmitError, ReportedClusterVersion};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
 use konsul_state::JoinRole;
@@ -39,7 +39,7 @@ impl Enroller {
         if let Some(why) = request.datacenter.mismatch(&self.parts.datacenter) {
             return JoinResponse::Refused { why };
         }
-        let info = NodeInfo { name: request.name, rpc: request.rpc, http: request.http };
+        let info = NodeInfo { name: request.name, peer_address: request.rpc, http_url: request.http };
         match consensus.membership().admit(request.preferred_id, info, JoinRole::Voter).await {
             Ok(node_id) => {
                 let identity = consensus.identity();
@@ -51,16 +51,16 @@ impl Enroller {
                             cluster_id,
                             epoch,
                             node_id,
-                            cluster_version: ReportedVersion(version),
+                            cluster_version: ReportedClusterVersion(version),
                             datacenter,
                         }
                     }
                     Err(error) => JoinResponse::Refused { why: chain(&error) },
                 }
             }
-            Err(AdmitError::NotLeader) => {
-                JoinResponse::NotLeader { rpc: consensus.leader().map(|leader| leader.info.rpc).unwrap_or_default() }
-            }
+            Err(AdmitError::NotLeader) => JoinResponse::NotLeader {
+                rpc: consensus.leader().map(|leader| leader.info.peer_address).unwrap_or_default(),
+            },
             Err(error) => JoinResponse::Refused { why: error.to_string() },
         }
     }

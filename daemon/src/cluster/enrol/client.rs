@@ -8,7 +8,7 @@ use crate::cluster::take_over::ReportedFork;
 use crate::cluster::token::{ProofBinding, Purpose, Signer, Token, prove, public_key};
 use crate::peer::{self, EnrolError};
 use crate::raft::SupportedVersions;
-use crate::tls::{CertIdentity, CertInfo, JoinTrust, Material, MemberId, verify_chain};
+use crate::tls::{CertIdentity, CertInfo, JoinTrust, MemberId, TlsCredentials, verify_chain};
 use konsul_state::{DecodeError, JoinRole};
 use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
@@ -62,7 +62,7 @@ pub struct Admitted {
     pub epoch: u32,
     pub node_id: u64,
     /// The certificate and key, which must be stored and used from now on.
-    pub material: Material,
+    pub material: TlsCredentials,
     pub datacenter: ReportedDatacenter,
     pub fork: ReportedFork,
 }
@@ -113,7 +113,7 @@ pub async fn join(token: &Token, address: &str, me: &Applicant) -> Result<JoinOu
 pub async fn request_join(token: &Token, address: &str, me: &Applicant) -> Result<JoinOutcome, JoinCallError> {
     let body = me.request(token)?.encode();
     let trust = match token.purpose() {
-        Purpose::Join { pin } | Purpose::Agent { pin } => JoinTrust::Pinned(pin),
+        Purpose::Join { ca_pin } | Purpose::Agent { ca_pin } => JoinTrust::Pinned(ca_pin),
         Purpose::Bootstrap { .. } => JoinTrust::BootstrapSecret,
     };
     let request = |exporter: &[u8; 32]| {
@@ -128,7 +128,7 @@ pub async fn request_join(token: &Token, address: &str, me: &Applicant) -> Resul
     let response = EnrolResponse::decode(envelope.body).map_err(malformed)?;
     let proven = match trust {
         JoinTrust::Pinned(_) => true,
-        JoinTrust::BootstrapSecret => envelope.is_proven(&public_key(token), Signer::Responder, &enrolled.exporter),
+        JoinTrust::BootstrapSecret => envelope.is_proven(&public_key(token), Signer::Responder, &enrolled.tls_exporter),
     };
     match response {
         // A redirection is only a hint: the next node has to prove itself as well. A refusal grants nothing.
@@ -164,23 +164,23 @@ fn verify_grant(
     } = granted;
     let other = |what| JoinCallError::BadGrant { address, what };
     let leaf = chain.first().ok_or_else(|| other("no certificate"))?;
-    let facts = CertInfo::of(leaf).map_err(|_| other("something that is not a certificate"))?;
+    let facts = CertInfo::parse(leaf).map_err(|_| other("something that is not a certificate"))?;
     if facts.spki_sha256 != ca::spki_sha256(&me.key) {
         return Err(other("a certificate for another key"));
     }
     let member = Some(MemberId { cluster_id, node_id });
-    if facts.certified != Some(CertIdentity { name: me.name.clone(), member }) {
+    if facts.identity != Some(CertIdentity { name: me.name.clone(), member }) {
         return Err(other("a certificate for another node"));
     }
     let anchors: Vec<CertificateDer<'static>> = match trust {
         JoinTrust::Pinned(pin) => {
-            let pinned = |ca: &&CertificateDer<'_>| CertInfo::of(ca).is_ok_and(|f| f.spki_sha256 == *pin);
+            let pinned = |ca: &&CertificateDer<'_>| CertInfo::parse(ca).is_ok_and(|f| f.spki_sha256 == *pin);
             roots.iter().chain(&cross_signed).filter(pinned).cloned().collect()
         }
         JoinTrust::BootstrapSecret => roots.clone(),
     };
     verify_chain(leaf, &cross_signed, &anchors).map_err(|source| JoinCallError::Chain { address, source })?;
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(me.key.serialize_der().into());
-    let material = Material { chain, key, roots, cross_signed };
+    let material = TlsCredentials { chain, key, roots, cross_signed };
     Ok(JoinOutcome::Admitted(Box::new(Admitted { cluster_id, epoch, node_id, material, datacenter, fork })))
 }

@@ -12,7 +12,7 @@ use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
 use crate::cluster::take_over::ReportedFork;
 use crate::cluster::token::{PROOF_BYTES, ProofBinding, Signer, verify_proof};
-use crate::raft::{ReportedVersion, SupportedVersions};
+use crate::raft::{ReportedClusterVersion, SupportedVersions};
 use konsul_state::{
     Decode, DecodeError, Encode, JoinRole, Reader, Writer, decode_versioned, encode_versioned, encoded, fields,
     variants,
@@ -90,7 +90,7 @@ pub struct Granted {
     pub signed: SignedChain,
     /// Addresses of the members, `host:port`.
     pub contacts: Vec<String>,
-    pub cluster_version: ReportedVersion,
+    pub cluster_version: ReportedClusterVersion,
     pub datacenter: ReportedDatacenter,
     /// Sent only after a datacenter.
     pub fork: ReportedFork,
@@ -241,7 +241,7 @@ mod tests {
                 bridges: vec![certificate(4)],
             },
             contacts: vec!["h:1".to_owned()],
-            cluster_version: ReportedVersion(3),
+            cluster_version: ReportedClusterVersion(3),
             datacenter: ReportedDatacenter(None),
             fork: ReportedFork(None),
         };
@@ -272,7 +272,10 @@ mod tests {
     #[test]
     fn the_bytes_of_version_1_do_not_change() {
         let body = b"abcdefgh\x02n4\x03h:1\x0ahttp://h:2\x01\x03\x01\x02\x03";
-        assert_eq!(EnrolRequest::decode(body), Ok(EnrolRequest { versions: SupportedVersions::LEGACY, ..request() }));
+        assert_eq!(
+            EnrolRequest::decode(body),
+            Ok(EnrolRequest { versions: SupportedVersions::FIRST_RELEASE, ..request() })
+        );
         // Later fields follow these bytes.
         assert_eq!(request().encode(), [body.as_slice(), &[1, 2]].concat());
         let length = u8::try_from(body.len()).unwrap();
@@ -284,7 +287,7 @@ mod tests {
         let EnrolResponse::Granted(reported) = EnrolResponse::decode(&granted).unwrap() else { panic!("not granted") };
         assert_eq!(
             reported.cluster_version,
-            ReportedVersion(konsul_state::VERSION_MIN),
+            ReportedClusterVersion(konsul_state::VERSION_MIN),
             "an older program does not send it"
         );
         assert_eq!(responses()[1].encode(), [2, 1]);

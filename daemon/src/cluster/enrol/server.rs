@@ -16,7 +16,7 @@ use crate::cluster::identity::{ClusterCa, ClusterCaError, SignedChain};
 use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::take_over::ReportedFork;
 use crate::cluster::token::{ProofBinding, Purpose, Signer, Token, TokenId, prove, public_key};
-use crate::raft::{AdmitError, Consensus, Consistency, MemberStatus, ReportedVersion};
+use crate::raft::{AdmitError, Consensus, Consistency, MemberStatus, ReportedClusterVersion};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
 use crate::tls::is_node_name;
@@ -145,7 +145,7 @@ impl Enroller {
             }
             Err(NotGranted::NotLeader) => {
                 let leader = self.parts.consensus.leader();
-                EnrolResponse::NotLeader { rpc: leader.map(|leader| leader.info.rpc).unwrap_or_default() }
+                EnrolResponse::NotLeader { rpc: leader.map(|leader| leader.info.peer_address).unwrap_or_default() }
             }
             Err(NotGranted::Denied(Denied { code, why, audited })) => {
                 self.parts.audit.join_refused(&from.ip().to_string(), &request.name, token, audited);
@@ -162,7 +162,7 @@ impl Enroller {
         request: &EnrolRequest,
     ) -> Result<Granted, NotGranted> {
         let consensus = &self.parts.consensus;
-        if !consensus.contact().is_leader {
+        if !consensus.leader_contact().is_leader {
             return Err(NotGranted::NotLeader);
         }
         let Some(ca) = &self.parts.ca else {
@@ -174,10 +174,10 @@ impl Enroller {
         let key = ProvenKey::of_csr(&request.csr);
         let key = key.map_err(|error| denied(RefusalCode::Csr, Refusal::Malformed, error.to_string()))?;
         let spki = key.spki_sha256();
-        let has_joined = token.uses.iter().any(|used| used.spki == spki);
+        let has_joined = token.uses.iter().any(|used| used.spki_hash == spki);
         // A host with an old token tries again and again, which must not fill the log. The state machine knows which agents have joined.
         let now_ms = self.parts.clock.wall().as_millis();
-        token.check(now_ms, has_joined || token.role == JoinRole::Agent).map_err(spent_token)?;
+        token.authorize_join(now_ms, has_joined || token.role == JoinRole::Agent).map_err(spent_token)?;
         self.check_name(request)?;
         if token.role == JoinRole::Agent {
             return self.admit_agent(from, request, spki).await;
@@ -200,10 +200,10 @@ impl Enroller {
     /// Returns the response for an admitted node.
     fn granted(&self, node_id: u64, role: JoinRole, signed: SignedChain) -> Result<Granted, Denied> {
         let consensus = &self.parts.consensus;
-        let contacts = consensus.status().members.into_iter().map(|member| member.peer.info.rpc).collect();
+        let contacts = consensus.status().members.into_iter().map(|member| member.peer.info.peer_address).collect();
         let (cluster_id, epoch) = (consensus.identity().cluster_id, self.parts.epoch);
         let cluster_version = consensus.cluster_version().map_err(|error| try_later(chain(&error)))?;
-        let cluster_version = ReportedVersion(cluster_version);
+        let cluster_version = ReportedClusterVersion(cluster_version);
         let datacenter = ReportedDatacenter(Some(self.parts.datacenter.clone()));
         let fork = consensus.state().view().and_then(|view| ReportedFork::of(&view, epoch));
         let fork = fork.map_err(|error| try_later(chain(&error)))?;
@@ -223,7 +223,7 @@ impl Enroller {
         let view = consensus.view(&permit).map_err(|error| try_later(chain(&error)))?;
         let token = view.join_token(&request.token).map_err(|error| try_later(chain(&error)))?;
         let Some(token) = token else { return Err(no_token(Refusal::Token(JoinTokenRefusal::Unknown)).into()) };
-        if !envelope.is_proven(&token.key, Signer::Requester, exporter) {
+        if !envelope.is_proven(&token.public_key, Signer::Requester, exporter) {
             return Err(no_token(Refusal::BadProof).into());
         }
         Ok(token)
@@ -295,12 +295,12 @@ impl Enroller {
         &self,
         from: SocketAddr,
         request: &EnrolRequest,
-        spki: [u8; 32],
+        spki_hash: [u8; 32],
     ) -> Result<JoinRole, NotGranted> {
         let (id, name) = (request.token, request.name.as_str());
         let address = origin(&from.ip().to_string(), &self.parts.consensus.identity().name);
         let now_ms = self.parts.clock.wall().as_millis();
-        let used = UseJoinToken { id, now_ms, name, spki, from: &address };
+        let used = UseJoinToken { id, now_ms, name, spki_hash, node_address: &address };
         let committed = self.parts.consensus.propose(&used).await.map_err(|error| try_later(error.to_string()))?;
         Ok(committed.outcome.map_err(spent_token)?)
     }
@@ -309,15 +309,15 @@ impl Enroller {
     fn admitted_before(&self, request: &EnrolRequest) -> Option<u64> {
         let members = self.parts.consensus.status().members.into_iter();
         let mut same = members.filter(|member| {
-            !member.voter && member.peer.info.name == request.name && member.peer.info.rpc == request.rpc
+            !member.is_voter && member.peer.info.name == request.name && member.peer.info.peer_address == request.rpc
         });
         same.next().map(|member| member.peer.id)
     }
 
     async fn admit(&self, request: &EnrolRequest, role: JoinRole) -> Result<u64, NotGranted> {
         check_port(&request.rpc).await?;
-        let (name, rpc, http) = (request.name.clone(), request.rpc.clone(), request.http.clone());
-        match self.parts.consensus.membership().admit(0, NodeInfo { name, rpc, http }, role).await {
+        let (name, peer_address, http_url) = (request.name.clone(), request.rpc.clone(), request.http.clone());
+        match self.parts.consensus.membership().admit(0, NodeInfo { name, peer_address, http_url }, role).await {
             Ok(node_id) => Ok(node_id),
             Err(AdmitError::NotLeader) => Err(NotGranted::NotLeader),
             Err(error) => Err(try_later(chain(&error)).into()),

@@ -6,7 +6,7 @@
 
 use crate::metrics::{CertificateMetric, Metrics, ReloadedPart};
 use crate::telemetry::chain;
-use crate::tls::{CertInfo, StagedTls, Tls, TlsConfig, TlsError, date};
+use crate::tls::{CertInfo, StagedTls, Tls, TlsConfig, TlsError, format_date};
 use konsul_api::sync::lock;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -101,7 +101,7 @@ impl CertificateFiles {
         self.inner.metrics.supervision.reload.reloaded(ReloadedPart::Certificates, true);
         self.update_metrics();
         if let Some(own) = self.inner.tls.own_cert().filter(|_| new) {
-            tracing::info!(valid_until = date(own.validity.not_after_ms), "new certificate files are in use");
+            tracing::info!(valid_until = format_date(own.validity.not_after_ms), "new certificate files are in use");
         }
         new
     }
@@ -140,7 +140,7 @@ impl CertificateFiles {
     fn update_metrics(&self) {
         let tls = &self.inner.tls;
         let own = tls.own_cert().map(|own| (CertificateMetric::Node, own.validity.not_after_ms));
-        let end = |root| CertInfo::of(root).ok().map(|facts| facts.validity.not_after_ms);
+        let end = |root| CertInfo::parse(root).ok().map(|facts| facts.validity.not_after_ms);
         let first = tls.roots().iter().filter_map(end).min().map(|ms| (CertificateMetric::Authority, ms));
         self.inner.metrics.identity.set_expiries(&own.into_iter().chain(first).collect::<Vec<_>>());
     }

@@ -6,7 +6,7 @@ use super::join_setup::JoinSetup;
 use crate::clock::Clock;
 use crate::cluster::ca::lifetime_of;
 use crate::peer::{Encryption, Pool};
-use crate::tls::{CertInfo, Tls, Validity, date, exposed_secret};
+use crate::tls::{CertInfo, Tls, Validity, exposed_secret, format_date};
 use std::time::Duration;
 
 /// Reports the state of this node's identity. Cheap to clone.
@@ -40,7 +40,7 @@ impl CertificateStatus {
         let facts = self.tls.as_ref()?.own_cert()?;
         let stored = self.ca.as_ref().and_then(|ca| ca.stored().ok().flatten());
         let signer = stored.as_ref().and_then(|stored| {
-            let signed = |certificate| CertInfo::of(certificate).is_ok_and(|signer| facts.is_signed_by(&signer));
+            let signed = |certificate| CertInfo::parse(certificate).is_ok_and(|signer| facts.is_signed_by(&signer));
             stored.record.generations().iter().find(|generation| signed(&generation.certificate))
         });
         let left_ms = facts.validity.not_after_ms.saturating_sub(self.clock.wall().as_millis());
@@ -60,7 +60,7 @@ impl CertificateStatus {
     pub fn not_ready(&self) -> Option<String> {
         let now_ms = self.clock.wall().as_millis();
         let replaced = self.ca.as_ref().and_then(ClusterCa::premature_certificate);
-        let leaderless = || self.ca.as_ref().is_some_and(|own| !own.consensus().contact().known_leader);
+        let leaderless = || self.ca.as_ref().is_some_and(|own| !own.consensus().leader_contact().is_leader_known);
         let own = self.tls.as_ref()?.own_cert()?;
         invalid(own.validity, now_ms, self.advice())
             .or_else(|| replaced.filter(|_| leaderless()).and_then(|before| invalid(before, now_ms, REPLACED_ADVICE)))
@@ -90,7 +90,7 @@ impl CertificateStatus {
         // Certificates are renewed at a third of their life. If less than a fifth is left, the renewal failed.
         let short = own.remaining < lifetime / 5;
         (short && !own.remaining.is_zero()).then(|| {
-            let until = date(own.facts.validity.not_after_ms);
+            let until = format_date(own.facts.validity.not_after_ms);
             format!("this node's certificate expires on {until} and was not renewed; {}", self.advice())
         })
     }
@@ -110,15 +110,15 @@ const REPLACED_ADVICE: &str = "this node has issued itself a temporary certifica
 fn invalid(validity: Validity, now_ms: u64, advice: &str) -> Option<String> {
     let Validity { not_before_ms, not_after_ms } = validity;
     if now_ms >= not_after_ms {
-        let end = date(not_after_ms);
+        let end = format_date(not_after_ms);
         return Some(format!("this node's certificate expired on {end}: other nodes refuse it; {advice}"));
     }
     (now_ms < not_before_ms).then(|| {
         format!(
             "the certificate is not valid before {}, but this host's clock says {}: correct the clock if it is wrong; \
              otherwise {advice}",
-            date(not_before_ms),
-            date(now_ms),
+            format_date(not_before_ms),
+            format_date(now_ms),
         )
     })
 }

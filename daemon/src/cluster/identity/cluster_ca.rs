@@ -18,7 +18,7 @@ use crate::telemetry::chain;
 use crate::tls::{CertInfo, MemberId, Tls, TlsError, Validity, fingerprint};
 use bytes::Bytes;
 use konsul_api::sync::lock;
-use konsul_state::{DecodeError, StateError, WriteRecord};
+use konsul_state::{DecodeError, StateError, WriteClusterRecord};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -139,9 +139,9 @@ impl ClusterCa {
     /// Returns the record in this node's state; `None`: the cluster has no CA, or not yet.
     pub fn stored(&self) -> Result<Option<StoredCa>, ClusterCaError> {
         let view = self.inner.consensus.state().view()?;
-        let Some((value, index)) = view.record(KEY.as_bytes())? else { return Ok(None) };
+        let Some((value, index)) = view.cluster_record(KEY.as_bytes())? else { return Ok(None) };
         let record = CaRecord::decode(value)?;
-        let record = match view.record(BRIDGES_KEY.as_bytes())? {
+        let record = match view.cluster_record(BRIDGES_KEY.as_bytes())? {
             Some((bridges, _)) => record.with_bridges(bridges)?,
             None => record,
         };
@@ -151,7 +151,7 @@ impl ClusterCa {
     /// Returns the public key of the active CA, which join tokens pin; `None`: there is no CA.
     pub fn pin(&self) -> Result<Option<[u8; 32]>, ClusterCaError> {
         let Some(StoredCa { record, .. }) = self.stored()? else { return Ok(None) };
-        let facts = CertInfo::of(&record.active().certificate).map_err(CaError::Certificate)?;
+        let facts = CertInfo::parse(&record.active().certificate).map_err(CaError::Certificate)?;
         Ok(Some(facts.spki_sha256))
     }
 
@@ -160,7 +160,7 @@ impl ClusterCa {
     pub fn common_pin(&self) -> Result<Option<[u8; 32]>, ClusterCaError> {
         let Some(StoredCa { record, .. }) = self.stored()? else { return Ok(None) };
         let trusted = record.in_stage(Stage::Retiring).unwrap_or_else(|| record.active());
-        let facts = CertInfo::of(&trusted.certificate).map_err(CaError::Certificate)?;
+        let facts = CertInfo::parse(&trusted.certificate).map_err(CaError::Certificate)?;
         Ok(Some(facts.spki_sha256))
     }
 
@@ -273,7 +273,7 @@ impl ClusterCa {
             MemberRequest::GetTrustState => MemberResponse::TrustState(self.trust_state()),
             MemberRequest::SealingKey { id } => self.share_sealing_key(from, id),
             MemberRequest::Renew { .. } | MemberRequest::Rotate | MemberRequest::Progress
-                if !self.inner.consensus.contact().is_leader =>
+                if !self.inner.consensus.leader_contact().is_leader =>
             {
                 MemberResponse::NotLeader
             }
@@ -356,7 +356,7 @@ impl ClusterCa {
         self.write(&record, before).await?;
         let (files, kept) = (files.clone(), material.clone());
         blocking(move || files.store(&kept)).await?;
-        Ok(self.inner.tls.replace(&material)?)
+        Ok(self.inner.tls.replace_credentials(&material)?)
     }
 
     /// Asks the leader to begin a rotation of the CA. Returns the number of the next one.
@@ -401,8 +401,8 @@ impl ClusterCa {
     /// has the newest bridge.
     async fn store_bridges(&self, record: &CaRecord) -> Result<(), ClusterCaError> {
         let (key, value) = (BRIDGES_KEY.as_bytes(), record.encode_bridges());
-        let index = self.inner.consensus.state().view()?.record(key)?.map_or(0, |(_, index)| index.get());
-        let written = self.inner.consensus.propose(&WriteRecord { key, value: &value, index }).await?;
+        let index = self.inner.consensus.state().view()?.cluster_record(key)?.map_or(0, |(_, index)| index.get());
+        let written = self.inner.consensus.propose(&WriteClusterRecord { key, value: &value, index }).await?;
         if written.outcome { Ok(()) } else { Err(ClusterCaError::Raced) }
     }
 
@@ -421,7 +421,8 @@ impl ClusterCa {
     /// Writes the record, if `index` is still that of its last change.
     pub(super) async fn write(&self, record: &CaRecord, index: u64) -> Result<(), ClusterCaError> {
         let value = record.encode();
-        let written = self.inner.consensus.propose(&WriteRecord { key: KEY.as_bytes(), value: &value, index }).await?;
+        let written =
+            self.inner.consensus.propose(&WriteClusterRecord { key: KEY.as_bytes(), value: &value, index }).await?;
         if written.outcome { Ok(()) } else { Err(ClusterCaError::Raced) }
     }
 }
@@ -434,7 +435,8 @@ pub(super) fn hosts_of(info: &NodeInfo) -> Vec<String> {
         let host = host.trim_start_matches('[').trim_end_matches(']');
         (!host.is_empty()).then(|| host.to_owned())
     };
-    let mut hosts: Vec<String> = [&info.rpc, &info.http].into_iter().filter_map(|address| host(address)).collect();
+    let mut hosts: Vec<String> =
+        [&info.peer_address, &info.http_url].into_iter().filter_map(|address| host(address)).collect();
     hosts.dedup();
     hosts
 }

@@ -5,7 +5,7 @@
 
 use crate::cluster::ca::{CaError, CaRecord, Stage, new_key};
 use crate::durable::{self, DurableError};
-use crate::tls::{CertInfo, Material, NotX509, warn_if_exposed};
+use crate::tls::{CertInfo, NotX509, TlsCredentials, warn_if_exposed};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use konsul_state::DecodeError;
@@ -83,24 +83,25 @@ impl IdentityFiles {
     }
 
     /// Loads this node's identity; `None`: it has none yet. The caller must check whether the certificate is still valid.
-    pub fn load(&self) -> Result<Option<Material>, IdentityError> {
+    pub fn load(&self) -> Result<Option<TlsCredentials>, IdentityError> {
         let Some(chain) = read(&self.chain())? else { return Ok(None) };
         let chain = certificates(&self.chain(), &chain)?;
         let roots_path = self.roots();
         let roots = read(&roots_path)?.ok_or_else(|| IdentityError::Empty { path: roots_path.clone() })?;
         let roots = certificates(&roots_path, &roots)?;
-        let leaf = CertInfo::of(&chain[0]).map_err(|source| IdentityError::NotX509 { path: self.chain(), source })?;
+        let leaf =
+            CertInfo::parse(&chain[0]).map_err(|source| IdentityError::NotX509 { path: self.chain(), source })?;
         let path = self.key();
         let keys = read(&path)?.unwrap_or_default();
         let keys = PrivateKeyDer::pem_slice_iter(&keys).collect::<Result<Vec<_>, _>>();
         let keys = keys.map_err(|source| IdentityError::NotPem { path: path.clone(), source })?;
         warn_if_exposed("this node's private key", &path);
         let key = keys.into_iter().find(|key| key_matches(key, &leaf)).ok_or(IdentityError::NoKey { path })?;
-        Ok(Some(Material { chain, key, roots, cross_signed: Vec::new() }))
+        Ok(Some(TlsCredentials { chain, key, roots, cross_signed: Vec::new() }))
     }
 
     /// Stores the identity of this node, in place of any earlier one.
-    pub fn store(&self, material: &Material) -> Result<(), IdentityError> {
+    pub fn store(&self, material: &TlsCredentials) -> Result<(), IdentityError> {
         durable::create_dir_all(&self.dir).map_err(IdentityError::Write)?;
         self.store_roots(&material.roots)?;
         let new = pem("PRIVATE KEY", material.key.secret_der());
@@ -220,16 +221,16 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::time::Duration;
 
-    fn material(ca: &Ca) -> Material {
+    fn material(ca: &Ca) -> TlsCredentials {
         let (key, csr) = new_csr().unwrap();
         let subject =
             Subject { member: MemberId { cluster_id: [7; 16], node_id: 1 }, name: "n1".to_owned(), hosts: Vec::new() };
         let term = IssuePeriod { now_ms: 1_800_000_000_000, lifetime: Duration::from_secs(3600) };
         let chain = vec![ca.issue(&csr, &subject, term).unwrap()];
-        Material { chain, key: key.into(), roots: vec![ca.certificate().clone()], cross_signed: Vec::new() }
+        TlsCredentials { chain, key: key.into(), roots: vec![ca.certificate().clone()], cross_signed: Vec::new() }
     }
 
-    fn same(a: &Material, b: &Material) -> bool {
+    fn same(a: &TlsCredentials, b: &TlsCredentials) -> bool {
         a.chain == b.chain && a.key.secret_der() == b.key.secret_der() && a.roots == b.roots
     }
 

@@ -119,7 +119,7 @@ impl MemberResponse {
 
     pub fn decode(bytes: &[u8]) -> Result<MemberResponse, DecodeError> {
         let mut from = Reader::new(bytes);
-        from.version("version of a member response", VERSION)?;
+        from.expect_version("version of a member response", VERSION)?;
         // Later versions may send more.
         MemberResponse::get(&mut from, "member response")
     }

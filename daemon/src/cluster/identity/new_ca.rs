@@ -4,7 +4,7 @@ use super::files::{IdentityError, IdentityFiles};
 use crate::cluster::ca::{
     self, Ca, CaError, CaRecord, IssuePeriod, SealingError, SealingKey, SealingKeys, Stage, Subject,
 };
-use crate::tls::Material;
+use crate::tls::TlsCredentials;
 
 /// The reason why no CA was created.
 #[derive(Debug, thiserror::Error)]
@@ -20,7 +20,7 @@ pub enum CreateCaError {
 /// A new CA, and the certificate that it signed for the first node.
 pub(super) struct NewCa {
     pub(super) record: CaRecord,
-    pub(super) material: Material,
+    pub(super) material: TlsCredentials,
 }
 
 /// Creates both in memory. Only the sealing key is on disk when this returns.
@@ -38,7 +38,7 @@ pub(super) fn generate(keys: &mut SealingKeys, first: &Subject, term: IssuePerio
     let record = CaRecord::founded(ca.seal(cluster_id, (1, Stage::Active), &sealing_key, None)?);
     let (key, csr) = ca::new_csr()?;
     let chain = vec![ca.issue(&csr, first, term)?];
-    let material = Material { chain, key: key.into(), roots: record.roots(), cross_signed: Vec::new() };
+    let material = TlsCredentials { chain, key: key.into(), roots: record.roots(), cross_signed: Vec::new() };
     Ok(NewCa { record, material })
 }
 
@@ -50,7 +50,7 @@ pub fn create_ca(
     keys: &mut SealingKeys,
     first: &Subject,
     term: IssuePeriod,
-) -> Result<Material, CreateCaError> {
+) -> Result<TlsCredentials, CreateCaError> {
     let NewCa { record, material } = generate(keys, first, term)?;
     files.store_founding(&record)?;
     files.store(&material)?;
@@ -78,7 +78,7 @@ mod tests {
         let ca = Ca::unseal([7; 16], record.active(), sealing_key).unwrap();
         let kept = files.load().unwrap().unwrap();
         assert_eq!((&kept.chain, &kept.roots), (&made.chain, &vec![ca.certificate().clone()]));
-        let issuer = CertInfo::of(&kept.chain[0]).unwrap().issuer_key_id;
-        assert_eq!(issuer, CertInfo::of(ca.certificate()).unwrap().key_id);
+        let issuer = CertInfo::parse(&kept.chain[0]).unwrap().issuer_key_id;
+        assert_eq!(issuer, CertInfo::parse(ca.certificate()).unwrap().key_id);
     }
 }

@@ -12,7 +12,7 @@ use super::secret_sealer::SecretSealer;
 use crate::cluster::ca::{self, CaError, CaRecord, Stage};
 use crate::metrics::{CertificateMetric, IdentityMetrics};
 use crate::telemetry::{chain, events};
-use crate::tls::{CertInfo, Material, TlsError, Validity};
+use crate::tls::{CertInfo, TlsCredentials, TlsError, Validity};
 use konsul_state::VERSION_OF_SESSIONS;
 use rand::RngExt;
 use rustls::pki_types::CertificateDer;
@@ -114,7 +114,7 @@ impl IdentityRenewer {
                 Stage::Next => CertificateMetric::NextAuthority,
                 Stage::Retiring => CertificateMetric::RetiringAuthority,
             };
-            Some((which, CertInfo::of(&generation.certificate).ok()?.validity.not_after_ms))
+            Some((which, CertInfo::parse(&generation.certificate).ok()?.validity.not_after_ms))
         });
         own.into_iter().chain(authorities).collect()
     }
@@ -122,7 +122,7 @@ impl IdentityRenewer {
     /// Writes the record of a new cluster into the replicated state. Until then it is in a file of the node that formed the cluster.
     async fn publish_initial_ca(&mut self) {
         let founding = match self.files.load_founding() {
-            Ok(Some(record)) if self.ca.consensus().contact().is_leader => record,
+            Ok(Some(record)) if self.ca.consensus().leader_contact().is_leader => record,
             Ok(_none_or_not_now) => return,
             Err(error) => return self.log_error(&error),
         };
@@ -148,7 +148,7 @@ impl IdentityRenewer {
     /// Trusts the CAs in the record, and no others.
     fn update_roots(&mut self, record: &CaRecord) {
         let (tls, roots, bridges) = (self.ca.tls(), record.roots(), record.bridges());
-        let Some(mut material) = tls.material() else { return };
+        let Some(mut material) = tls.credentials() else { return };
         if material.roots == roots && material.cross_signed == bridges {
             return;
         }
@@ -158,7 +158,7 @@ impl IdentityRenewer {
         if let Err(error) = kept {
             return self.log_error(&error);
         }
-        match tls.replace(&material) {
+        match tls.replace_credentials(&material) {
             Ok(()) => {
                 tracing::info!(authorities = material.roots.len(), "the trusted certificate authorities have changed")
             }
@@ -231,7 +231,7 @@ impl IdentityRenewer {
                 self.metrics.renewed(true);
                 self.last_logged = None;
                 self.jitter_factor = jitter();
-                tracing::info!(valid_until = crate::tls::date(until.not_after_ms), "certificate renewed");
+                tracing::info!(valid_until = crate::tls::format_date(until.not_after_ms), "certificate renewed");
             }
             Err(error) => {
                 self.metrics.renewed(false);
@@ -294,16 +294,17 @@ impl IdentityRenewer {
         record: &CaRecord,
         own: &CertInfo,
     ) -> Result<Validity, RenewError> {
-        let leaf = signed.chain.first().and_then(|leaf| CertInfo::of(leaf).ok()).ok_or(RenewError::WrongCertificate)?;
+        let leaf =
+            signed.chain.first().and_then(|leaf| CertInfo::parse(leaf).ok()).ok_or(RenewError::WrongCertificate)?;
         let known = record.generations().iter().any(|generation| signed_by(&leaf, &generation.certificate));
-        if leaf.certified != own.certified || !known {
+        if leaf.identity != own.identity || !known {
             return Err(RenewError::WrongCertificate);
         }
         let tls = self.ca.tls();
         let (roots, cross_signed) = (record.roots(), record.bridges());
-        let material = Material { chain: signed.chain, key, roots, cross_signed };
+        let material = TlsCredentials { chain: signed.chain, key, roots, cross_signed };
         // Used before it is stored, so that a key that does not match never ends up in the files.
-        tls.replace(&material).map_err(RenewError::Install)?;
+        tls.replace_credentials(&material).map_err(RenewError::Install)?;
         self.files.store(&material).map_err(RenewError::Store)?;
         Ok(leaf.validity)
     }
@@ -325,7 +326,7 @@ fn jitter() -> f64 {
 }
 
 fn signed_by(leaf: &CertInfo, ca: &CertificateDer<'_>) -> bool {
-    CertInfo::of(ca).is_ok_and(|ca| leaf.is_signed_by(&ca))
+    CertInfo::parse(ca).is_ok_and(|ca| leaf.is_signed_by(&ca))
 }
 
 /// Whether a certificate must be renewed.
@@ -377,7 +378,7 @@ mod tests {
         let subject =
             Subject { member: MemberId { cluster_id: [7; 16], node_id: 1 }, name: "n1".to_owned(), hosts: Vec::new() };
         let term = IssuePeriod { now_ms: NOW_MS, lifetime };
-        CertInfo::of(&ca.issue(&ca::new_csr().unwrap().1, &subject, term).unwrap()).unwrap()
+        CertInfo::parse(&ca.issue(&ca::new_csr().unwrap().1, &subject, term).unwrap()).unwrap()
     }
 
     fn record(ca: &Ca) -> CaRecord {

@@ -109,7 +109,7 @@ fn step_if_all_ready(
 }
 
 fn still_uses_other_than(shown: &TrustState, active: &Generation) -> Option<String> {
-    let key = CertInfo::of(&active.certificate).ok().and_then(|facts| facts.key_id);
+    let key = CertInfo::parse(&active.certificate).ok().and_then(|facts| facts.key_id);
     (key.as_deref() != Some(shown.issuer.as_slice()))
         .then(|| format!("its certificate is not from CA {} yet", active.number))
 }
@@ -150,7 +150,7 @@ mod tests {
 
     /// Returns a member that trusts the CAs in `record`, and has a certificate of generation `issuer` and these sealing keys.
     fn seen(node_id: u64, record: &CaRecord, issuer: usize, keys: &[&SealingKey]) -> MemberTrust {
-        let key_id = CertInfo::of(&record.generations()[issuer].certificate).unwrap().key_id.unwrap();
+        let key_id = CertInfo::parse(&record.generations()[issuer].certificate).unwrap().key_id.unwrap();
         let shown = TrustState {
             issuer: key_id,
             not_after_ms: 0,

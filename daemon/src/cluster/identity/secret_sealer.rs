@@ -5,7 +5,7 @@
 
 use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa};
 use crate::cluster::ca::{SealingError, SealingKey, SealingKeyId};
-use konsul_state::{DecodeError, Reader, View, WriteRecord, Writer, decode_versioned, encode_versioned, fields};
+use konsul_state::{DecodeError, Reader, View, WriteClusterRecord, Writer, decode_versioned, encode_versioned, fields};
 
 /// The record's key in the replicated state.
 const KEY: &str = "data-key";
@@ -154,12 +154,13 @@ impl SecretSealer {
 
     async fn write(&self, keys: Vec<DataKey>, index: u64) -> Result<(), ClusterCaError> {
         let value = encode_versioned(VERSION, &keys);
-        let written = self.0.consensus().propose(&WriteRecord { key: KEY.as_bytes(), value: &value, index }).await?;
+        let written =
+            self.0.consensus().propose(&WriteClusterRecord { key: KEY.as_bytes(), value: &value, index }).await?;
         if !written.outcome {
             return Err(ClusterCaError::Raced);
         }
         // Wait until this node has applied the change, because the next call reads the record from its state.
-        self.0.consensus().watches().applied_at_least(written.index).await;
+        self.0.consensus().watches().until_applied(written.index).await;
         Ok(())
     }
 }
@@ -170,7 +171,7 @@ fn associated_data(cluster_id: [u8; 16], number: u64) -> Vec<u8> {
 }
 
 fn read(view: &View) -> Result<DataKeys, ClusterCaError> {
-    let Some((value, index)) = view.record(KEY.as_bytes())? else { return Ok(DataKeys::default()) };
+    let Some((value, index)) = view.cluster_record(KEY.as_bytes())? else { return Ok(DataKeys::default()) };
     Ok(DataKeys { keys: decode(value)?, index: index.get() })
 }
 

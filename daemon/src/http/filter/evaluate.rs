@@ -5,7 +5,7 @@ use super::compile::{Comparison, Container, Operand, Predicate, Step};
 use super::fields::Kind;
 use super::parser::Operator;
 use crate::go_format::json::{self, Kind as Json, Value};
-use crate::http::protocol::query::parse_duration;
+use crate::http::protocol::query::parse_nanos;
 use std::borrow::Cow;
 
 /// Returns whether the element passes the test.
@@ -96,7 +96,7 @@ fn string(value: Option<Value<'_>>) -> Cow<'_, [u8]> {
 fn integer(value: Option<Value<'_>>) -> Option<i64> {
     let Some(value) = value else { return Some(0) };
     match value.kind() {
-        Json::String => parse_duration(&value.string()?),
+        Json::String => parse_nanos(&value.string()?),
         _ => value.number()?.parse().ok(),
     }
 }

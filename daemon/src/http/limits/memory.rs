@@ -99,7 +99,8 @@ impl Drop for Reservation {
 }
 
 fn derived_bytes() -> u64 {
-    memory_limit::bytes().map_or(DERIVED_BYTES_MIN, |bytes| (bytes / 4).clamp(DERIVED_BYTES_MIN, DERIVED_BYTES_MAX))
+    memory_limit::effective_bytes()
+        .map_or(DERIVED_BYTES_MIN, |bytes| (bytes / 4).clamp(DERIVED_BYTES_MIN, DERIVED_BYTES_MAX))
 }
 
 #[cfg(test)]

@@ -19,7 +19,8 @@ const FAILED: u8 = 4;
 pub(crate) type Stats = BTreeMap<String, BTreeMap<String, String>>;
 
 fn member(context: &Context, id: u64, info: &NodeInfo) -> AgentMember {
-    let (addr, port) = info.address().rsplit_once(':').unwrap_or_else(|| (info.address(), ""));
+    let (addr, port) =
+        info.peer_or_client_address().rsplit_once(':').unwrap_or_else(|| (info.peer_or_client_address(), ""));
     let uuid = node_uuid(context.cluster.consensus.identity().cluster_id, id);
     let build = format!("{CONSUL_VERSION}:");
     let datacenter = context.host.datacenter.name();
@@ -94,7 +95,7 @@ pub(super) fn describe_self(context: &Context) -> Result<AgentSelf, ApiError> {
 /// Counts the services and checks that are registered on this host.
 fn registration_stats(context: &Context) -> Result<[(&'static str, &'static str, String); 4], ApiError> {
     let (view, node) = (context.cluster.consensus.state().view()?, &context.host.node_name);
-    let is_own = |origin| matches!(origin, Origin::Agent | Origin::File);
+    let is_own = |origin| matches!(origin, Origin::Agent | Origin::ConfigFile);
     let services = view.services_of_node(node)?.iter().filter(|row| is_own(row.value.origin)).count();
     let checks = view.checks_of_node(node)?;
     let kinds: Vec<&str> = checks.iter().filter(|row| is_own(row.value.origin)).map(|row| row.value.kind).collect();
@@ -117,8 +118,9 @@ fn stats(context: &Context) -> Result<Stats, ApiError> {
         Role::Candidate => "Candidate",
         Role::Follower | Role::Learner | Role::Joining => "Follower",
     };
-    let voters = status.members.iter().filter(|member| member.voter).count();
-    let leader = status.leader.as_ref().map(|leader| leader.info.address().to_owned()).unwrap_or_default();
+    let voters = status.members.iter().filter(|member| member.is_voter).count();
+    let leader =
+        status.leader.as_ref().map(|leader| leader.info.peer_or_client_address().to_owned()).unwrap_or_default();
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let values = [
         ("build", "prerelease", String::new()),

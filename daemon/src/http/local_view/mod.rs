@@ -81,7 +81,7 @@ impl Servers for Context {
                 }
                 None => (MembershipOp::Leave, consensus.identity().node_id),
             };
-            let change = MembershipRequest { op, node: node.to_string(), force: false };
+            let change = MembershipRequest { op, node_id_or_name: node.to_string(), force: false };
             membership::apply_change(self, request, change).await?;
             Ok(())
         })
@@ -147,6 +147,6 @@ fn set_catalog_gauges(context: &Context, view: &View) -> Result<(), StateError> 
     let metrics = &context.host.metrics.http.catalog;
     metrics.nodes.set(view.node_count()?);
     metrics.services.set(view.service_name_count()?);
-    metrics.instances.set(view.service_count()?);
-    metrics.count_checks(view.catalog_index(CatalogTable::Checks)?.get(), || view.check_counts())
+    metrics.instances.set(view.total_instance_count()?);
+    metrics.count_checks(view.catalog_index(CatalogTable::Checks)?.get(), || view.check_counts_by_status())
 }

@@ -29,7 +29,7 @@ use crate::http::route::{Acl, DC, ErrorFormat, Handler, Method as RouteMethod, R
 use crate::http::router::{self, PathParamKind, ROUTES, RouteMatch};
 use crate::http::routes::cluster::entry;
 use crate::http::routes::issuer;
-use crate::raft::Contact;
+use crate::raft::LeaderContact;
 use crate::telemetry::trace;
 use crate::upstream::RENEW_SESSION;
 use bytes::Bytes;
@@ -38,7 +38,7 @@ use hyper::body::Incoming;
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderMap, LOCATION, VARY};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response};
-use konsul_api::kv::LITERAL;
+use konsul_api::kv::LITERAL_KEY_PARAMETER;
 use konsul_state::Index;
 use std::borrow::Cow;
 use std::pin::pin;
@@ -318,7 +318,7 @@ fn add_consistency_headers(context: &Context, request: &ApiRequest<'_>, response
     let has_failed = response.status().is_server_error();
     let headers = response.headers_mut();
     if has_failed {
-        return headers::add_query_meta(headers, Index::ZERO, Contact::default());
+        return headers::add_query_meta(headers, Index::ZERO, LeaderContact::default());
     }
     if headers.contains_key(name::INDEX) {
         let consistency =
@@ -468,7 +468,9 @@ fn unclean_path_response(strict: bool, parts: &Parts, decoded: &[u8]) -> Option<
 fn is_literal(parts: &Parts, decoded: &[u8]) -> bool {
     match router::path_param_kind(decoded) {
         PathParamKind::None => false,
-        PathParamKind::Keys => QueryString::parse(parts.uri.query()).is_ok_and(|query| query.has(LITERAL)),
+        PathParamKind::Keys => {
+            QueryString::parse(parts.uri.query()).is_ok_and(|query| query.has(LITERAL_KEY_PARAMETER))
+        }
         PathParamKind::Others => path::cleaned(parts.uri.path().as_bytes()).is_none(),
     }
 }

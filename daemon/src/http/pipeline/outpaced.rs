@@ -26,7 +26,7 @@ pub(super) async fn respond_to_agent(
     let mut response = tokio::select! {
         biased;
         response = response => match response {
-            Err(ApiError::Read(ReadError::Full { .. })) if is_current_read => Err(ReadError::Outpaced.into()),
+            Err(ApiError::Read(ReadError::DiskFull { .. })) if is_current_read => Err(ReadError::Outpaced.into()),
             response => response,
         },
         () = raft::until_outpaced(consensus), if is_current_read => Err(ReadError::Outpaced.into()),

@@ -85,12 +85,12 @@ impl ChangeBackend for Context {
     fn may_write_now(&self) -> bool {
         let contact = self.leader_contact();
         let uptime = || self.host.clock.now().since(Timestamp::from_start(Duration::ZERO));
-        contact.known_leader || contact.since_heard.unwrap_or_else(uptime) < ELECTION_WAIT_MAX
+        contact.is_leader_known || contact.since_heard.unwrap_or_else(uptime) < ELECTION_WAIT_MAX
     }
 
     fn reaches_leader(&self) -> BoxFuture<'_, bool> {
         // The permit also brings the state up to date, by which the changes are authorized and their rows are found.
-        Box::pin(async move { self.leader_contact().known_leader && self.view(Consistency::Leader).await.is_ok() })
+        Box::pin(async move { self.leader_contact().is_leader_known && self.view(Consistency::Leader).await.is_ok() })
     }
 
     fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> ApiFuture<'a, bool> {

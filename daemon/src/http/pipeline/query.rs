@@ -101,7 +101,7 @@ fn try_inline_read(
     permit: &ReadPermit,
 ) -> Result<ReadAttempt, ApiError> {
     let view = context.cluster.consensus.view(permit)?;
-    let state_index = view.applied()?;
+    let state_index = view.applied_index()?;
     let guard = caller_query.guard(&view)?;
     let known = match context.reader.cached(caller_query, &view, &guard)? {
         CacheLookup::Hit(index, response) => {

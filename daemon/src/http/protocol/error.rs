@@ -134,7 +134,7 @@ pub(crate) enum ApiError {
 fn agent_denial_text(missing: &MissingPermission) -> String {
     let MissingPermission { resource, name, level, .. } = missing;
     let on = if name.is_empty() { "" } else { " on " };
-    format!("{}:{}{on}{name}", resource.word(), level.word())
+    format!("{}:{}{on}{name}", resource.keyword(), level.keyword())
 }
 
 /// Every Consul client knows this text. An error may give a reason behind it.
@@ -167,7 +167,7 @@ impl From<ProposeError> for ApiError {
         match error {
             ProposeError::NotCommitted(error) => error.into(),
             ProposeError::NotApplied(NotApplied::Refused(text)) => ApiError::refused(text),
-            ProposeError::NotApplied(NotApplied::Unexpected(outcome)) => {
+            ProposeError::NotApplied(NotApplied::UnexpectedOutcome(outcome)) => {
                 ApiError::Unexpected { what: format!("outcome {outcome:?}") }
             }
         }
@@ -216,7 +216,7 @@ impl From<AccessError> for ApiError {
 
 impl From<konsul_state::StateError> for ApiError {
     fn from(source: konsul_state::StateError) -> ApiError {
-        ApiError::Read(ReadError::State { source })
+        ApiError::Read(ReadError::StateUnreadable { source })
     }
 }
 
@@ -287,8 +287,9 @@ impl ApiError {
     fn is_for_another_node(&self) -> bool {
         matches!(
             self,
-            ApiError::Read(ReadError::Stopping | ReadError::Outdated | ReadError::Outpaced | ReadError::Fenced { .. })
-                | ApiError::Propose(NotCommitted::Stopping)
+            ApiError::Read(
+                ReadError::Stopping | ReadError::AwaitingSnapshot | ReadError::Outpaced | ReadError::Fenced { .. }
+            ) | ApiError::Propose(NotCommitted::Stopping)
         )
     }
 
@@ -307,10 +308,10 @@ impl ApiError {
             ApiError::NotLeader { .. } => StatusCode::CONFLICT,
             ApiError::UnknownHost => StatusCode::GONE,
             ApiError::Read(error) => match error {
-                ReadError::NoLeader { .. } | ReadError::State { .. } => StatusCode::INTERNAL_SERVER_ERROR,
-                ReadError::Behind { .. }
-                | ReadError::Full { .. }
-                | ReadError::Outdated
+                ReadError::NoLeader { .. } | ReadError::StateUnreadable { .. } => StatusCode::INTERNAL_SERVER_ERROR,
+                ReadError::BehindLeader { .. }
+                | ReadError::DiskFull { .. }
+                | ReadError::AwaitingSnapshot
                 | ReadError::Outpaced
                 | ReadError::Stopping
                 | ReadError::Fenced { .. } => StatusCode::SERVICE_UNAVAILABLE,
@@ -325,25 +326,25 @@ impl ApiError {
             ApiError::Transfer(error) => match error {
                 TransferError::NoLeader => StatusCode::SERVICE_UNAVAILABLE,
                 TransferError::NoSuchMember { .. } => StatusCode::NOT_FOUND,
-                TransferError::Learner { .. }
+                TransferError::TargetIsLearner { .. }
                 | TransferError::AlreadyLeads { .. }
-                | TransferError::Alone
-                | TransferError::Full { .. }
-                | TransferError::Stalled { .. }
-                | TransferError::Unfit { .. } => StatusCode::CONFLICT,
+                | TransferError::NoOtherVoter
+                | TransferError::TargetDiskFull { .. }
+                | TransferError::TargetDiskStalled { .. }
+                | TransferError::TargetUnhealthy { .. } => StatusCode::CONFLICT,
                 TransferError::TimedOut { .. } => StatusCode::GATEWAY_TIMEOUT,
             },
             ApiError::Membership(error) => match error {
                 MembershipError::NoLeader { .. } => StatusCode::SERVICE_UNAVAILABLE,
                 MembershipError::NoSuchMember { .. } => StatusCode::NOT_FOUND,
                 MembershipError::Refused { .. } => StatusCode::CONFLICT,
-                MembershipError::Unknown { .. } => StatusCode::GATEWAY_TIMEOUT,
+                MembershipError::OutcomeUnknown { .. } => StatusCode::GATEWAY_TIMEOUT,
                 MembershipError::Failed { .. } => StatusCode::INTERNAL_SERVER_ERROR,
             },
             ApiError::Compare(error) => match error {
                 CompareError::NoLeader => StatusCode::SERVICE_UNAVAILABLE,
-                CompareError::Version { .. } => StatusCode::CONFLICT,
-                CompareError::Propose(_) | CompareError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+                CompareError::ClusterVersionTooOld { .. } => StatusCode::CONFLICT,
+                CompareError::WriteCheckPoint(_) | CompareError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
             },
             ApiError::TooManyWaiters { .. }
             | ApiError::RateLimited { .. }
@@ -376,7 +377,7 @@ impl ApiError {
     /// Logs errors that an operator must look at, but not mistakes of a client or a missing leader.
     fn log(&self) {
         use ApiError::{Read, Unexpected, WorkFile};
-        if !matches!(self, WorkFile { .. } | Unexpected { .. } | Read(ReadError::State { .. })) {
+        if !matches!(self, WorkFile { .. } | Unexpected { .. } | Read(ReadError::StateUnreadable { .. })) {
             return;
         }
         let mut text = chain(self);
@@ -461,7 +462,7 @@ mod tests {
 
     #[test]
     fn native_endpoints_return_json_errors() {
-        let response = ApiError::Transfer(TransferError::Alone).respond(true);
+        let response = ApiError::Transfer(TransferError::NoOtherVoter).respond(true);
         assert_eq!(response.status(), StatusCode::CONFLICT);
         assert_eq!(response.headers()[CONTENT_TYPE], "application/json");
     }

@@ -1,7 +1,7 @@
 //! Headers of responses. Names and values are created once, not per request.
 
 use crate::http::protocol::body::Body;
-use crate::raft::{Consistency, Contact};
+use crate::raft::{Consistency, LeaderContact};
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, PRAGMA};
 use hyper::{Response, StatusCode};
 use konsul_api::time::millis;
@@ -115,7 +115,7 @@ pub(crate) fn ok(content_type: HeaderValue, body: Body) -> Response<Body> {
 }
 
 /// Adds the headers of every read. A client that misses one of them ignores the others.
-pub(crate) fn add_query_meta(headers: &mut HeaderMap, query_index: Index, contact: Contact) {
+pub(crate) fn add_query_meta(headers: &mut HeaderMap, query_index: Index, contact: LeaderContact) {
     index(headers, query_index);
     add_last_contact(headers, contact);
 }
@@ -142,9 +142,9 @@ pub(crate) fn consistency(consistency: Consistency) -> HeaderValue {
 }
 
 /// Adds whether this node knows a leader, and for how long the leader may have had a newer state.
-pub(crate) fn add_last_contact(headers: &mut HeaderMap, contact: Contact) {
-    headers.insert(name::KNOWN_LEADER, if contact.known_leader { value::TRUE } else { value::FALSE });
-    let last_contact_ms = millis(contact.age);
+pub(crate) fn add_last_contact(headers: &mut HeaderMap, contact: LeaderContact) {
+    headers.insert(name::KNOWN_LEADER, if contact.is_leader_known { value::TRUE } else { value::FALSE });
+    let last_contact_ms = millis(contact.staleness);
     let last_contact = if last_contact_ms == 0 { value::ZERO } else { HeaderValue::from(last_contact_ms) };
     headers.insert(name::LAST_CONTACT, last_contact);
 }
@@ -187,15 +187,15 @@ mod tests {
             (name::KNOWN_LEADER, api::KNOWN_LEADER),
             (name::LAST_CONTACT, api::LAST_CONTACT),
             (name::LEADER_REDIRECT, api::LEADER_REDIRECT),
-            (name::LEADER, api::LEADER),
+            (name::LEADER, api::LEADER_NAME),
             (name::LEADER_URL, api::LEADER_URL),
             (name::MISSING_PERMISSION, api::MISSING_PERMISSION),
             (name::FILTERED_BY_ACLS, api::FILTERED_BY_ACLS),
             (name::DROPPED_REFUSALS, api::DROPPED_REFUSALS),
             (name::UNREACHED_MEMBERS, api::UNREACHED_SERVERS),
-            (name::RECORDED_SINCE, api::RECORDED_SINCE),
-            (name::ARCHIVE, konsul_api::archive::ARCHIVE_HEADER),
-            (name::SEGMENT, konsul_api::archive::SEGMENT_HEADER),
+            (name::RECORDED_SINCE, api::REFUSALS_RECORDED_SINCE),
+            (name::ARCHIVE, konsul_api::archive::ARCHIVE_INFO_HEADER),
+            (name::SEGMENT, konsul_api::archive::SEGMENT_INFO_HEADER),
         ] {
             assert_eq!(ours.as_str(), published.to_ascii_lowercase());
         }
@@ -204,12 +204,12 @@ mod tests {
     #[test]
     fn the_index_header_is_never_zero_and_last_contact_is_always_set() {
         let mut headers = HeaderMap::new();
-        let contact = Contact::default();
+        let contact = LeaderContact::default();
         add_query_meta(&mut headers, Index::ZERO, contact);
         assert_eq!(headers[name::INDEX], "1");
         assert_eq!(headers[name::KNOWN_LEADER], "false");
         assert_eq!(headers[name::LAST_CONTACT], "0");
-        let contact = Contact::with_age(false, Duration::from_millis(1500));
+        let contact = LeaderContact::with_staleness(false, Duration::from_millis(1500));
         add_query_meta(&mut headers, Index::new(7), contact);
         assert_eq!(headers[name::LAST_CONTACT], "1500");
     }

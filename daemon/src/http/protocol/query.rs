@@ -2,10 +2,10 @@
 //!
 //! A boolean parameter is set if it is present, regardless of its value. If a parameter is repeated, the first value applies.
 
-pub(crate) use crate::go_format::{duration::parse_duration, quoted};
+pub(crate) use crate::go_format::{duration::parse_nanos, quoted};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::path;
-use crate::raft::{Consistency, Contact};
+use crate::raft::{Consistency, LeaderContact};
 use hyper::header::{CACHE_CONTROL, HeaderMap};
 use std::borrow::Cow;
 use std::time::Duration;
@@ -133,7 +133,7 @@ impl<'r> QueryString<'r> {
         let age_max = cache_control(headers)?.filter(|_| self.has("cached"));
         let wait = match self.non_empty("wait") {
             None => 0,
-            Some(text) => parse_duration(text).ok_or_else(|| ApiError::bad_request("Invalid wait time"))?,
+            Some(text) => parse_nanos(text).ok_or_else(|| ApiError::bad_request("Invalid wait time"))?,
         };
         let seen = match self.non_empty("index") {
             None => 0,
@@ -181,7 +181,7 @@ impl<'r> QueryString<'r> {
 
     fn max_stale(&self) -> Result<Option<Duration>, ApiError> {
         let Some(text) = self.non_empty("max_stale") else { return Ok(None) };
-        let nanos = parse_duration(text);
+        let nanos = parse_nanos(text);
         let nanos = nanos.ok_or_else(|| ApiError::bad_request(format!("Invalid max_stale value {}", quoted(text))))?;
         Ok(u64::try_from(nanos).ok().filter(|nanos| *nanos > 0).map(Duration::from_nanos))
     }
@@ -189,12 +189,12 @@ impl<'r> QueryString<'r> {
 
 impl ReadOptions {
     /// Returns the consistency to request from the gate.
-    pub(crate) fn consistency(&self, default: Consistency, contact: impl FnOnce() -> Contact) -> Consistency {
+    pub(crate) fn consistency(&self, default: Consistency, contact: impl FnOnce() -> LeaderContact) -> Consistency {
         match self.requested_mode {
             RequestedConsistency::Unspecified => default,
             RequestedConsistency::Exactly(consistency) => consistency,
             RequestedConsistency::StaleWithin(max) => {
-                if contact().is_within(max) {
+                if contact().is_fresh_within(max) {
                     Consistency::Stale
                 } else {
                     Consistency::Leader
@@ -318,7 +318,7 @@ mod tests {
             ("9999999999h", None),
         ];
         for (text, nanos) in table {
-            assert_eq!(parse_duration(text.as_bytes()), nanos, "{text:?}");
+            assert_eq!(parse_nanos(text.as_bytes()), nanos, "{text:?}");
         }
     }
 
@@ -348,7 +348,7 @@ mod tests {
 
     #[test]
     fn the_query_determines_the_consistency() {
-        let heard = |ms| Contact::with_age(true, Duration::from_millis(ms));
+        let heard = |ms| LeaderContact::with_staleness(true, Duration::from_millis(ms));
         let table = [
             ("", 0, Consistency::Strong),
             ("cached", 0, Consistency::Strong),
@@ -419,7 +419,7 @@ mod tests {
                 drop(query.read_options(&HeaderMap::new()));
                 drop((query.uint("cas"), query.check_exclusive(&["stale", "consistent"])));
             }
-            drop((parse_uint(bytes), quoted(bytes), parse_duration(bytes)));
+            drop((parse_uint(bytes), quoted(bytes), parse_nanos(bytes)));
             if let Some(path) = path::unescape(bytes, false) {
                 drop((path::printable(&path), path::cleaned(&path), path::escape_path(&path)));
             }

@@ -278,7 +278,7 @@ impl GroupReader {
     ) -> Result<IndexedResult, ApiError> {
         if !group.is_large.load(Ordering::Relaxed) {
             let view = self.consensus().view(permit)?;
-            let state_index = view.applied()?;
+            let state_index = view.applied_index()?;
             let guard = group.query.guard(&view)?;
             if let Some(result) = group.query.read_inline(&view, &guard, seen, &self.reader.limits)? {
                 return Ok(IndexedResult { state_index, result });
@@ -337,7 +337,7 @@ impl Group {
     async fn refresh(self: Arc<Group>, mut watch: Watch, group_reader: GroupReader) {
         loop {
             watch.changed().await;
-            let changed = self.last_change.at();
+            let changed = self.last_change.index();
             // When a client loses permissions, every group is woken. Most responses are unchanged then, and need not be encoded.
             let before = self.latest.get().map_or(0, |latest| latest.result.index.get());
             // Each member has a permit, and the current state of this node is newer than all of them.
@@ -362,7 +362,7 @@ impl Group {
 
     /// Returns whether the data that was read at `read_at` is unchanged at `since`, an index that was published before this call.
     fn is_unchanged(&self, read_at: Index, since: Index) -> bool {
-        read_at >= since || self.last_change.at() <= read_at
+        read_at >= since || self.last_change.index() <= read_at
     }
 }
 
@@ -410,7 +410,7 @@ impl GroupClient<'_> {
     async fn first_read(&self, permit: &ReadPermit, seen: u64) -> Result<IndexedResult, ApiError> {
         let group_reader = &self.slot.0.reader;
         // The permit covers at least this index.
-        let since = group_reader.consensus().watches().applied();
+        let since = group_reader.consensus().watches().applied_index();
         if let Some(latest) =
             self.group.latest.get().filter(|latest| self.group.is_unchanged(latest.state_index, since))
         {
@@ -445,7 +445,7 @@ async fn monitor_leader(consensus: Consensus, leaderless: Arc<Notify>) {
     let mut last_known = Instant::now();
     loop {
         sleep(LEADER_POLL_INTERVAL).await;
-        if consensus.contact().known_leader && !raft::is_outpaced(&consensus) {
+        if consensus.leader_contact().is_leader_known && !raft::is_outpaced(&consensus) {
             last_known = Instant::now();
         } else if last_known.elapsed() >= LEADERLESS_TIMEOUT {
             leaderless.notify_waiters();

@@ -9,7 +9,7 @@ use crate::http::protocol::json;
 use crate::http::read::large::{Document, SharedView};
 use crate::watch::Topic;
 use bytes::Bytes;
-use konsul_state::{Index, ListIndex, View};
+use konsul_state::{Index, ListIndexScan, View};
 use serde::Serialize;
 use std::any::{Any, TypeId};
 use std::fmt;
@@ -207,7 +207,7 @@ pub(crate) enum LargeRead {
     Whole(ReadResult),
     /// A list whose entries are all visited first, in steps, because the index of the list is that of its newest entry.
     List {
-        index: ListIndex,
+        index: ListIndexScan,
         document: Document,
         /// Whether an empty list is a 404.
         is_absent_if_empty: bool,

@@ -7,7 +7,7 @@ use crate::http::read::large::{Cost, Document, LargeResponses, SharedView};
 use crate::http::read::query::{CallerQuery, LargeRead, QueryResponse};
 use crate::http::read::query_cache::{CacheVersion, QueryCache};
 use crate::raft::{Consensus, ReadPermit};
-use konsul_state::{Index, ListIndex, View};
+use konsul_state::{Index, ListIndexScan, View};
 use std::sync::Arc;
 
 /// The number of records that one step reads.
@@ -52,7 +52,7 @@ struct IncrementalRead {
 struct List {
     view: View,
     state_index: Index,
-    index: ListIndex,
+    index: ListIndexScan,
     document: Document,
     is_absent_if_empty: bool,
     is_hidden: bool,
@@ -136,7 +136,7 @@ impl IncrementalRead {
     fn begin(&self) -> Result<FirstStep, ApiError> {
         let Reader { consensus, limits, .. } = &self.reader;
         let view = consensus.view(&self.permit)?;
-        let state_index = view.applied()?;
+        let state_index = view.applied_index()?;
         let guard = self.query.guard(&view)?;
         // If many clients wait for the same list, only the first one writes it, and the others find it here.
         let known = match self.reader.cached(&self.query, &view, &guard)? {

@@ -12,7 +12,7 @@ use crate::http::routes::{
     overview, prepared_query, probes, problems, prometheus, session, snapshot, status, txn, ui,
 };
 use hyper::Method as HttpMethod;
-use konsul_api::kv::LITERAL;
+use konsul_api::kv::LITERAL_KEY_PARAMETER;
 
 /// One line for each family of routes, the most frequently used first.
 const FAMILIES: &[&[Route]] = &[
@@ -160,7 +160,7 @@ pub(crate) fn path_param_kind(path: &[u8]) -> PathParamKind {
     let mut named = ROUTES.iter().filter(|route| route.pattern.match_suffix(path).is_some_and(|rest| !rest.is_empty()));
     match named.next() {
         None => PathParamKind::None,
-        Some(route) if route.params.iter().any(|param| param.name == LITERAL) => PathParamKind::Keys,
+        Some(route) if route.params.iter().any(|param| param.name == LITERAL_KEY_PARAMETER) => PathParamKind::Keys,
         Some(_) => PathParamKind::Others,
     }
 }

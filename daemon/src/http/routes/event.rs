@@ -47,7 +47,7 @@ async fn fire(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiR
     check_filters(&node, &service, &tag)?;
     let payload = upload::read(body, PAYLOAD_LIMIT).await?;
     let event = Event {
-        salt: random_bytes(),
+        random_id_prefix: random_bytes(),
         name: &name,
         payload: &payload,
         node_filter: &node,

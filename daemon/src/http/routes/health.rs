@@ -48,7 +48,7 @@ fn node_checks(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
 
 fn checks_in_state(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let state = request.name_in_path("Missing check state")?;
-    let status = CheckStatus::from_word(&state);
+    let status = CheckStatus::from_api_name(&state);
     catalog_query(request, LookupKind::ChecksInState { status, is_any: state == "any" }, CHECK)
 }
 

@@ -19,9 +19,9 @@ use crate::http::servers::AgentContext;
 use crate::raft::Consistency;
 use konsul_api::acl::rollback_token_description;
 use konsul_api::kv::KvEntry;
-use konsul_api::migration::{CheckState, DefinedCheck, DefinedService, Definitions};
+use konsul_api::migration::{CheckState, DefinedCheck, DefinedService, HostDefinitions};
 use konsul_api::number::to_u64;
-use konsul_state::{Index, WriteRecord};
+use konsul_state::{Index, WriteClusterRecord};
 use serde_json::{Map, Value, json};
 use std::fs::File;
 use std::io::{BufReader, Seek as _};
@@ -103,7 +103,9 @@ fn id(context: &Context, request: &ApiRequest<'_>) -> Result<Uuid, ApiError> {
 /// Returns a record and its index, including every acknowledged change.
 async fn record(context: &Context, key: &[u8]) -> Result<(Vec<u8>, Index), ApiError> {
     let view = context.view(Consistency::Leader).await?;
-    Ok(view.record(key)?.map_or_else(|| (b"null".to_vec(), Index::ZERO), |(value, index)| (value.to_vec(), index)))
+    Ok(view
+        .cluster_record(key)?
+        .map_or_else(|| (b"null".to_vec(), Index::ZERO), |(value, index)| (value.to_vec(), index)))
 }
 
 async fn state(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
@@ -129,7 +131,7 @@ async fn state(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 async fn write(context: &Context, request: &ApiRequest<'_>, (key, index): (&[u8], u64), body: Upload) -> ApiResult {
     let value = upload::read(body, RECORD_LIMIT).await?;
     serde_json::from_slice::<Map<String, Value>>(&value).map_err(|error| ApiError::bad_request(error.to_string()))?;
-    let written = context.cluster.consensus.propose(&WriteRecord { key, value: &value, index }).await?;
+    let written = context.cluster.consensus.propose(&WriteClusterRecord { key, value: &value, index }).await?;
     Ok(request.respond_json(&written.outcome))
 }
 
@@ -148,7 +150,7 @@ async fn reports(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     require_server(context, request)?;
     let view = context.view(Consistency::Leader).await?;
     let mut reports = Map::new();
-    for record in view.records_under(REPORTS.as_bytes())? {
+    for record in view.cluster_records_under(REPORTS.as_bytes())? {
         let (key, report, _) = record?;
         let report =
             serde_json::from_slice(report).map_err(|error| ApiError::Unexpected { what: error.to_string() })?;
@@ -204,7 +206,7 @@ fn read_entries(mut lines: File, value_bytes_max: u64, to: &mut Chunker) -> Resu
 async fn definitions(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let own = context.agent.own_rows().await?;
     let list = move || {
-        let is_in_file = |origin| origin == konsul_state::Origin::File;
+        let is_in_file = |origin| origin == konsul_state::Origin::ConfigFile;
         let services = own.services()?;
         let services = services.iter().map(|row| &row.value);
         let services =
@@ -216,13 +218,13 @@ async fn definitions(context: AgentContext<'_>, request: &ApiRequest<'_>) -> Api
                 name: it.name.to_owned(),
                 notes: it.notes.to_owned(),
                 service_id: it.service_id.to_owned(),
-                status: it.status.word().to_owned(),
+                status: it.status.api_name().to_owned(),
                 output: it.output.to_owned(),
             },
-            job: Job::decode(it.job).map(|job| job.definition()),
+            job: Job::decode(it.agent_run_spec).map(|job| job.definition()),
             is_in_file: is_in_file(it.origin),
         });
-        Ok::<_, ChecksError>(Definitions { services: services.collect(), checks: checks.collect() })
+        Ok::<_, ChecksError>(HostDefinitions { services: services.collect(), checks: checks.collect() })
     };
     request.large_json(context.workers, move || Ok(json!(list()?).to_string().into_bytes())).await
 }

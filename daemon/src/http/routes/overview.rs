@@ -45,7 +45,7 @@ impl Lookup for Overview {
     }
 
     fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
-        page.check_row_count(view.node_count()? + view.service_count()? + view.check_count()?)?;
+        page.check_row_count(view.node_count()? + view.total_instance_count()? + view.check_count()?)?;
         let summary = view.catalog_summary()?;
         let sees_all = guard.allows(Resource::Operator, b"", Level::Read);
         page.text("[");
@@ -65,7 +65,7 @@ impl Lookup for Overview {
 }
 
 fn service_overview(service: ServiceSummary<'_>) -> ServiceOverview {
-    let [passing, warning, critical] = service.instances;
+    let [passing, warning, critical] = service.instances_by_status;
     let tags = service.tags.into_iter().map(str::to_owned).collect();
     ServiceOverview { name: service.name.to_owned(), passing, warning, critical, tags }
 }
@@ -85,8 +85,8 @@ fn node_overview(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, St
     Ok(NodeOverview {
         name: node.name.to_owned(),
         address: node.address.to_owned(),
-        status: node.status.word().to_owned(),
-        services: node.services,
+        status: node.status.api_name().to_owned(),
+        services: node.instance_count,
         kind: Some(kind),
         silent: silent.is_some(),
         version: meta.find(|(name, _)| *name == VERSION_META_KEY).map(|(_, version)| (*version).to_owned()),

@@ -77,12 +77,12 @@ async fn facts(context: &Context, datacenter: &str, problems_max: usize) -> Fact
     let member_disks = context.cluster.consensus.member_disks();
     let datacenters = Box::pin(datacenter::query_members(&context.cluster.consensus, datacenter));
     let (status, disks, datacenters) =
-        tokio::join!(Box::pin(describe(context)), Box::pin(member_disks.reports()), datacenters);
+        tokio::join!(Box::pin(describe(context)), Box::pin(member_disks.faults_by_member()), datacenters);
     Facts {
         learners: Box::pin(silent_learners(&context.cluster.consensus, &status)).await,
         status,
         disks,
-        full_state: member_disks.full_state(),
+        full_state: member_disks.state_full_message(),
         certificates: Certificates::of(&context.cluster.certificates),
         datacenter: datacenter.to_owned(),
         datacenters,
@@ -125,7 +125,8 @@ async fn silent_learners(consensus: &Consensus, status: &ClusterStatus) -> BTree
     // Without a report, it is not claimed that a vote is missing.
     if !ids.is_empty()
         && status.leader.is_some()
-        && let Some(Ok(report)) = consensus.membership().report().await.map(|report| Report::decode(&report))
+        && let Some(Ok(report)) =
+            consensus.membership().fetch_autopilot_report().await.map(|report| Report::decode(&report))
     {
         ids.retain(|id| report.servers.iter().any(|server| server.id == *id && server.stays_learner));
     }
@@ -135,7 +136,7 @@ async fn silent_learners(consensus: &Consensus, status: &ClusterStatus) -> BTree
 fn find(view: &View, guard: &Guard, facts: &Facts) -> Result<VisibleProblems, StateError> {
     let mut problems = visible_problems(view, guard, facts, &LastReports::of(view)?)?;
     problems.changes = changes::newest(view, guard)?;
-    let validity = Validity { state_index: view.applied()?, token_ttl: guard.valid_for(facts.now_ms) };
+    let validity = Validity { state_index: view.applied_index()?, token_ttl: guard.valid_for(facts.now_ms) };
     Ok(VisibleProblems { index: newest_index(view)?, problems, is_filtered: guard.has_hidden(), validity })
 }
 

@@ -74,7 +74,7 @@ impl Lookup for Targets {
         }
         page.text("[");
         if self.services.is_empty() {
-            page.check_row_count(view.service_count()?)?;
+            page.check_row_count(view.total_instance_count()?)?;
             let mut names = BTreeSet::new();
             view.each_service(|_, row| {
                 names.insert(row.value.name.to_ascii_lowercase());

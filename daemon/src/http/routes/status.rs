@@ -20,12 +20,12 @@ fn leader(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
     let consensus = &context.cluster.consensus;
     // Agents choose their server by this response.
     let leader = consensus.leader().filter(|_| request.client.agent().is_none() || !raft::is_outpaced(consensus));
-    request.respond_json(&leader.map(|peer| peer.info.address().to_owned()).unwrap_or_default())
+    request.respond_json(&leader.map(|peer| peer.info.peer_or_client_address().to_owned()).unwrap_or_default())
 }
 
 /// Returns the peer addresses of the voters, also while no leader is known, as Consul does.
 fn peers(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
     let status = context.cluster.consensus.status();
-    let voters = status.members.iter().filter(|member| member.voter);
-    request.respond_json(&voters.map(|member| member.peer.info.address()).collect::<Vec<_>>())
+    let voters = status.members.iter().filter(|member| member.is_voter);
+    request.respond_json(&voters.map(|member| member.peer.info.peer_or_client_address()).collect::<Vec<_>>())
 }

@@ -47,7 +47,7 @@ pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: 
     while let Some(connection) = agents.recv().await {
         let is_reserved = crate::open_files::is_reserved(connection.stream.get_ref().0);
         let places = if is_http2(&connection.stream) { &http2_places } else { &places };
-        let Some(place) = places.try_acquire(connection.spki).filter(|_| !is_reserved) else {
+        let Some(place) = places.try_acquire(connection.spki_sha256).filter(|_| !is_reserved) else {
             server.refusal_metrics().connections.inc();
             tracing::debug!(host = connection.name, "too many connections from agents");
             continue;
@@ -66,14 +66,14 @@ fn is_http2(stream: &TlsStream<TcpStream>) -> bool {
 
 /// Serves one connection until it ends or its host is removed.
 async fn serve(server: Arc<Server>, connection: AgentConnection, tasks: TaskTracker) {
-    let AgentConnection { mut stream, address, name, spki } = connection;
+    let AgentConnection { mut stream, address, name, spki_sha256 } = connection;
     if let Err(error) = move_to_runtime(&mut stream) {
         return tracing::warn!(host = name, %error, "the connection of a host cannot be served");
     }
     let Backend::Node { waiting, context } = &server.backend else { return };
     // After a restart, this node is a member again shortly.
     let Some(context) = waiting.member(context).await else { return };
-    let host = match find_host(context, &name, &spki).await {
+    let host = match find_host(context, &name, &spki_sha256).await {
         Ok(Some(host)) => host,
         Ok(None) if is_http2(&stream) => {
             return drop(timeout(REFUSAL_TIMEOUT, Box::pin(agent_streams::serve(&server, stream, None, &tasks))).await);
@@ -91,7 +91,7 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, tasks: TaskTrac
     };
     tokio::select! {
         () = serving => {}
-        () = until_removed(context, &host, &spki) => tracing::debug!(%host, "the host was removed, so its connection ends"),
+        () = until_removed(context, &host, &spki_sha256) => tracing::debug!(%host, "the host was removed, so its connection ends"),
     }
 }
 
@@ -117,8 +117,8 @@ async fn find_host(context: &Context, name: &str, spki: &[u8; 32]) -> Result<Opt
 }
 
 fn host_in_view(view: &View, name: &str, spki: &[u8; 32]) -> Result<Option<Arc<str>>, ReadError> {
-    let host = view.agent_host(name).map_err(|source| ReadError::State { source })?;
-    Ok(host.filter(|host| host.value.spki == *spki).map(|host| host.value.name.into()))
+    let host = view.agent_host(name).map_err(|source| ReadError::StateUnreadable { source })?;
+    Ok(host.filter(|host| host.value.spki_hash == *spki).map(|host| host.value.name.into()))
 }
 
 /// Returns shortly after the host was removed.
@@ -126,7 +126,7 @@ async fn until_removed(context: &Context, host: &str, spki: &[u8; 32]) {
     let consensus = &context.cluster.consensus;
     let mut changes = subscribe(consensus.watches(), host);
     let is_known = || {
-        let view = consensus.state().view().map_err(|source| ReadError::State { source })?;
+        let view = consensus.state().view().map_err(|source| ReadError::StateUnreadable { source })?;
         host_in_view(&view, host, spki)
     };
     while is_known().is_ok_and(|host| host.is_some()) {

@@ -24,7 +24,7 @@ pub(super) async fn apply(deps: &LeaderDeps, seen: &LeaderView, step: &Step) {
     };
     match deps.consensus.membership().apply_change(seen, &change).await {
         Ok(()) => count(deps, seen, step),
-        Err(ChangeError::NotLeader | ChangeError::Overtaken) => {
+        Err(ChangeError::NotLeader | ChangeError::ConcurrentChange) => {
             tracing::info!(?step, "another client changed the membership at the same time; autopilot starts again");
         }
         Err(error) => {

@@ -65,7 +65,7 @@ impl Tracker {
                 *history = History { healthy, since: now, ..*history };
             }
             if let Some(silent) = member.silent_for {
-                let heard_at = Timestamp::from_start(now.elapsed().saturating_sub(silent));
+                let heard_at = Timestamp::from_start(now.since_clock_start().saturating_sub(silent));
                 history.heard_at = history.heard_at.max(heard_at).max(self.began);
             }
         }
@@ -83,17 +83,17 @@ impl Tracker {
             Server {
                 id: member.peer.id,
                 name: member.peer.info.name.clone(),
-                voter: member.voter,
-                leader: member.leader,
+                voter: member.is_voter,
+                leader: member.is_leader,
                 stays_learner: member.stays_learner,
-                retired: member.retired,
+                retired: member.is_id_retired,
                 healthy,
                 stable_since: since.as_millis(),
                 heard_at: heard_at.as_millis(),
             }
         };
         let servers = seen.members.iter().map(server).collect();
-        Inputs { seats, joint: seen.joint, settled: seen.is_committed, servers }
+        Inputs { seats, joint: seen.is_joint_config, settled: seen.is_committed, servers }
     }
 
     /// Returns the report for other nodes. `wall`: the present time in milliseconds since 1970.
@@ -101,21 +101,21 @@ impl Tracker {
         let server = |member: &ObservedMember| {
             let History { healthy, since, heard_at } = self.history(member);
             let stable_ms = millis(now.since(since));
-            let silent = if member.leader { Duration::ZERO } else { now.since(heard_at) };
+            let silent = if member.is_leader { Duration::ZERO } else { now.since(heard_at) };
             ServerReport {
                 id: member.peer.id,
                 name: member.peer.info.name.clone(),
-                rpc: member.peer.info.rpc.clone(),
-                http: member.peer.info.http.clone(),
-                leader: member.leader,
-                voter: member.voter,
+                rpc: member.peer.info.peer_address.clone(),
+                http: member.peer.info.http_url.clone(),
+                leader: member.is_leader,
+                voter: member.is_voter,
                 stays_learner: member.stays_learner,
                 alive: member.is_responsive,
                 healthy,
                 stable_since_ms: wall.saturating_sub(stable_ms),
                 last_contact_us: u64::try_from(silent.as_micros()).unwrap_or(u64::MAX),
-                last_term: member.matched.map_or(0, |at| at.term),
-                last_index: member.matched.map_or(0, |at| at.index),
+                last_term: member.matched_position.map_or(0, |at| at.term),
+                last_index: member.matched_position.map_or(0, |at| at.index),
             }
         };
         Report { term: seen.term, servers: seen.members.iter().map(server).collect(), notes: notes.to_vec() }
@@ -124,15 +124,15 @@ impl Tracker {
 
 /// A member is healthy if it keeps up. The limits of the operator apply in addition.
 fn is_healthy(member: &ObservedMember, due: u64, limits: &Limits) -> bool {
-    let near = member.matched.is_some_and(|at| at.index.saturating_add(limits.trailing_max) >= due);
-    let well = member.leader || (near && member.silent_for.is_some_and(|silent| silent <= limits.contact_max));
-    well && member.keeps_up && !member.fenced
+    let near = member.matched_position.is_some_and(|at| at.index.saturating_add(limits.trailing_max) >= due);
+    let well = member.is_leader || (near && member.silent_for.is_some_and(|silent| silent <= limits.contact_max));
+    well && member.keeps_up && !member.is_fenced
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::{Peer, Position};
+    use crate::raft::{LogPosition, Peer};
     use crate::raft_types::NodeInfo;
 
     const LIMITS: Limits = Limits { contact_max: Duration::from_millis(700), trailing_max: 250 };
@@ -144,20 +144,20 @@ mod tests {
     fn member(id: u64, matched: Option<u64>, silent_ms: Option<u64>) -> ObservedMember {
         ObservedMember {
             peer: Peer { id, info: NodeInfo { name: format!("n{id}"), ..NodeInfo::default() } },
-            voter: true,
-            leader: id == 1,
+            is_voter: true,
+            is_leader: id == 1,
             stays_learner: false,
-            retired: false,
-            matched: matched.map(|index| Position { term: 2, index }),
+            is_id_retired: false,
+            matched_position: matched.map(|index| LogPosition { term: 2, index }),
             silent_for: silent_ms.map(Duration::from_millis),
             is_responsive: silent_ms.is_some(),
-            fenced: false,
+            is_fenced: false,
             keeps_up: true,
         }
     }
 
     fn seen(last_index: u64, members: Vec<ObservedMember>) -> LeaderView {
-        LeaderView::of(2, last_index, members)
+        LeaderView::settled_for_test(2, last_index, members)
     }
 
     fn server(tracker: &Tracker, seen: &LeaderView, id: u64) -> Server {
@@ -200,11 +200,11 @@ mod tests {
     #[test]
     fn a_fenced_member_is_unhealthy_even_if_it_responds() {
         let mut tracker = Tracker::new(at(0));
-        for (ms, fenced) in [(100, false), (200, true), (300, false)] {
-            let two = ObservedMember { fenced, ..member(2, Some(10), Some(1)) };
+        for (ms, is_fenced) in [(100, false), (200, true), (300, false)] {
+            let two = ObservedMember { is_fenced, ..member(2, Some(10), Some(1)) };
             let seen = seen(10, vec![member(1, Some(10), Some(0)), two]);
             tracker.observe(&seen, &LIMITS, at(ms));
-            assert_eq!(server(&tracker, &seen, 2).healthy, !fenced, "at {ms}");
+            assert_eq!(server(&tracker, &seen, 2).healthy, !is_fenced, "at {ms}");
         }
     }
 

@@ -70,7 +70,7 @@ impl Autopilot {
     async fn round(&mut self) -> Result<(), StateError> {
         let consensus = self.deps.consensus.clone();
         // Held until the change is made, so that the observations remain true until then.
-        let Some(_turn) = consensus.membership().change_permit().await else { return Ok(()) };
+        let Some(_turn) = consensus.membership().acquire_change_permit().await else { return Ok(()) };
         let policy = consensus.membership().autopilot_config()?.config;
         let Some(seen) = consensus.membership().leader_view()?.filter(|seen| seen.term == self.term) else {
             return Ok(());
@@ -97,7 +97,7 @@ impl Autopilot {
             report.intended_tolerance(self.deps.configured_voters),
             &servers,
         );
-        self.deps.consensus.membership().publish_report(self.term, report.encode().into());
+        self.deps.consensus.membership().publish_autopilot_report(self.term, report.encode().into());
     }
 
     /// Logs the plan. A step that has to be planned again is logged again.

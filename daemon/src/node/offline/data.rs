@@ -13,7 +13,7 @@ use crate::config::{Args, Config, LoadedConfig, OfflineData};
 use crate::raft_types::{LogId, NodeInfo};
 use crate::storage::{self, Identity, OfflineNode};
 use crate::telemetry::chain;
-use konsul_api::epoch::recoveries;
+use konsul_api::epoch::recovery_count;
 use konsul_api::recover::{LogPosition, RecoverResponse, StoppedNode};
 use std::path::Path;
 use std::process::ExitCode;
@@ -49,7 +49,7 @@ fn inspect(dir: &Path) -> CommandResult<StoppedNode> {
     // Inspecting a log creates a lock file. If the disk comes from another host, its owner may not exist here; root then continues
     // as root.
     drop(work_as_owner(dir, None));
-    let left_behind = storage::left_behind(dir)
+    let left_behind = storage::recovery_exclusion_reason(dir)
         .map_err(|error| failed("read why the cluster continued without this node".to_owned(), &error))?;
     Ok(StoppedNode { left_behind, ..described(&inspect_node(dir)?, dir) })
 }
@@ -68,7 +68,7 @@ fn described(left: &OfflineNode, dir: &Path) -> StoppedNode {
         term: left.vote.map_or(0, |vote| vote.leader_id.term),
         last: log_position(left.last),
         committed: index(left.committed),
-        snapshot: index(left.snapshot),
+        snapshot: index(left.snapshot_last_id),
         members: backup::members(&left.membership),
         damage: left.damage.clone(),
         left_behind: None,
@@ -111,8 +111,8 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> CommandResult<Re
     let former = FormerMember::all_except(&identity.name, &backup::members(&left.membership));
     let take_over = take_over(dir, Fork { epoch: identity.epoch, term: last.term, index: last.index }, former)?;
     let epoch = take_over.epoch;
-    let backup = back_up(dir, recoveries(epoch))?;
-    let noted = take_over.store(dir).and_then(|()| storage::clear_left_behind(dir));
+    let backup = back_up(dir, recovery_count(epoch))?;
+    let noted = take_over.store(dir).and_then(|()| storage::clear_recovery_exclusion(dir));
     noted.map_err(|error| (FAILED, format!("{}; nothing was changed", chain(&error))))?;
     let entry = force_single_voter(config, Identity { epoch, is_founder: false, ..identity.clone() }, info)
         .map_err(|why| (FAILED, format!("{why}; a copy of the previous data is in {}", backup.display())))?;

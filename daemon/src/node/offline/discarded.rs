@@ -11,10 +11,10 @@ use crate::raft_types::{Entry, EntryPayload, LogId};
 use crate::storage::{Identity, LogStore, OfflineNode};
 use crate::telemetry::chain;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use konsul_api::epoch::recoveries;
+use konsul_api::epoch::recovery_count;
 use konsul_api::recover::DiscardedWrites;
 use konsul_api::time::rfc3339;
-use konsul_state::{Command, DecodeError, KvWrite, LockWrite, TxnOp, command_of, times_of};
+use konsul_state::{Command, DecodeError, KvWrite, LockWrite, TxnOp, command_of_entry, times_of_entry};
 use serde_json::{Value, json};
 use std::fs::OpenOptions;
 use std::io::{self, BufWriter, Write as _};
@@ -42,7 +42,7 @@ pub(super) fn save(config: &Config, left: &OfflineNode, joined: &Identity, repor
         Err(why) => return unknown(why.to_owned()),
     };
     let next = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
-    let indexes = next(left.purged)..next(left.last);
+    let indexes = next(left.last_purged)..next(left.last);
     let incomplete = (indexes.start > fork.index + 1)
         .then(|| format!("its log begins at index {}, and earlier writes are only in its snapshot", indexes.start));
     let path = dir.join(format!("{FILE}-e{}.jsonl", before.epoch));
@@ -80,7 +80,7 @@ fn fork_of(
     }
     let fork = reported.ok_or("the cluster has no record of its recovery")?;
     // After a take-over of its own, this node has a later epoch.
-    if before.epoch == fork.epoch || recoveries(before.epoch) > recoveries(fork.epoch) {
+    if before.epoch == fork.epoch || recovery_count(before.epoch) > recovery_count(fork.epoch) {
         return Ok(Some(fork));
     }
     Err("the cluster was recovered more than once without it")
@@ -126,10 +126,10 @@ fn write_lines(log: &LogStore, mut indexes: Range<u64>, fork: Fork, path: &Path)
 
 fn lines(entry: &Entry) -> Result<Vec<Value>, DecodeError> {
     let EntryPayload::Normal(proposal) = &entry.payload else { return Ok(Vec::new()) };
-    let mut lines = writes(command_of(&proposal.0)?, false)?;
+    let mut lines = writes(command_of_entry(&proposal.0)?, false)?;
     for line in &mut lines {
         line["index"] = json!(entry.log_id.index);
-        line["time"] = json!(times_of(&proposal.0).map(|times| rfc3339(times.wall_ms)));
+        line["time"] = json!(times_of_entry(&proposal.0).map(|times| rfc3339(times.wall_ms)));
     }
     Ok(lines)
 }

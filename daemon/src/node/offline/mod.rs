@@ -71,7 +71,9 @@ fn print_result<T: Serialize>(found: CommandResult<T>) -> ExitCode {
 fn inspect_node(dir: &Path) -> CommandResult<OfflineNode> {
     storage::inspect_node(dir).map_err(|error| {
         let code = match &error {
-            InspectError::NoNode { .. } | InspectError::Open { source: OpenError::InUse { .. }, .. } => PRECONDITION,
+            InspectError::NoNodeData { .. } | InspectError::Open { source: OpenError::DataDirInUse { .. }, .. } => {
+                PRECONDITION
+            }
             InspectError::Open { .. } => FAILED,
         };
         (code, chain(&error))
@@ -81,7 +83,7 @@ fn inspect_node(dir: &Path) -> CommandResult<OfflineNode> {
 /// Returns the epoch for a recovery that continues this one.
 fn epoch_after(before: u32) -> CommandResult<u32> {
     let why = || (PRECONDITION, format!("no epoch follows {before}; restore a backup into a new cluster"));
-    epoch::after(before, rand::random()).ok_or_else(why)
+    epoch::next_after_recovery(before, rand::random()).ok_or_else(why)
 }
 
 /// Opens the storage of the configured node, to change it.

@@ -47,7 +47,7 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<R
     let config = config.for_joined_node();
     let dir = &config.storage.data_dir;
     let me = build::newcomer(&config);
-    let listen = local::listener(me.listen, &build::info(&config).rpc);
+    let listen = local::listener(me.listen, &build::info(&config).peer_address);
     if config.discovery.is_off() && token.contacts().iter().all(|contact| is_own(contact, listen)) {
         return Err(refused(
             "the token names no host other than this one: use it on the hosts that join this one, or create a token on a \
@@ -86,9 +86,9 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<R
         None => discarded::listed_earlier(dir),
     };
     let written = store_token(dir, &token)
-        .and_then(|()| storage::set_aside_later(dir, REJOIN_REASON))
+        .and_then(|()| storage::quarantine_at_next_start(dir, REJOIN_REASON))
         // Last, because the node does not start before.
-        .and_then(|()| storage::clear_left_behind(dir));
+        .and_then(|()| storage::clear_recovery_exclusion(dir));
     written.map_err(|error| (FAILED, chain(&error)))?;
     Ok(RejoinResponse { name: config.node.name.clone(), data_dir: dir.display().to_string(), discarded })
 }
@@ -97,8 +97,8 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<R
 /// token would not decide it, because a cluster may have replaced its CA while this node was away.
 fn clusters_of_contacts(token: &Token, listen: SocketAddr) -> CommandResult<Vec<[u8; 16]>> {
     let others = token.contacts().iter().filter(|contact| !is_own(contact, listen));
-    let shown =
-        network_runtime()?.block_on(join_all(others.map(|contact| peer::server_identity(contact, HANDSHAKE_TIMEOUT))));
+    let shown = network_runtime()?
+        .block_on(join_all(others.map(|contact| peer::fetch_server_identity(contact, HANDSHAKE_TIMEOUT))));
     Ok(shown.into_iter().filter_map(|shown| Some(shown.ok()??.member?.cluster_id)).collect())
 }
 
@@ -115,7 +115,8 @@ fn check_cluster(own: [u8; 16], found: &[[u8; 16]]) -> CommandResult<()> {
 
 /// Returns whether the cluster would end with this node. A node that another host or an earlier run has given up does not count.
 fn is_only_voter(left: &OfflineNode, dir: &Path) -> bool {
-    let is_given_up = matches!(storage::left_behind(dir), Ok(Some(_))) || matches!(rejoin::token(dir), Ok(Some(_)));
+    let is_given_up =
+        matches!(storage::recovery_exclusion_reason(dir), Ok(Some(_))) || matches!(rejoin::token(dir), Ok(Some(_)));
     !is_given_up && left.identity.as_ref().is_some_and(|own| left.membership.voter_ids().eq([own.node_id]))
 }
 

@@ -12,7 +12,7 @@ use crate::cluster::identity::IdentityFiles;
 use crate::config::Config;
 use crate::storage::{Identity, Storage};
 use crate::telemetry::chain;
-use crate::tls::{Material, MemberId, is_node_name};
+use crate::tls::{MemberId, TlsCredentials, is_node_name};
 use serde::Serialize;
 
 /// The result of renaming a member.
@@ -74,10 +74,10 @@ fn reissue_certificate(
     config: &Config,
     storage: &Storage,
     identity: &Identity,
-    before: Material,
-) -> Result<Material, String> {
+    before: TlsCredentials,
+) -> Result<TlsCredentials, String> {
     let view = storage.state.store().view().map_err(|e| chain(&e))?;
-    let Some((record, _)) = view.record(KEY.as_bytes()).map_err(|e| chain(&e))? else {
+    let Some((record, _)) = view.cluster_record(KEY.as_bytes()).map_err(|e| chain(&e))? else {
         return Err(
             "the state of this node is missing, as after a power failure: start the node, stop it, and try again"
                 .to_owned(),
@@ -100,5 +100,5 @@ fn reissue_certificate(
     let term = IssuePeriod { now_ms: Clock::start().wall().as_millis(), lifetime: config.cluster.certificate_life };
     let certificate = ca.issue(&csr, &Subject { member, name: identity.name.clone(), hosts: Vec::new() }, term);
     let certificate = certificate.map_err(|e| chain(&e))?;
-    Ok(Material { chain: vec![certificate], key: key.into(), ..before })
+    Ok(TlsCredentials { chain: vec![certificate], key: key.into(), ..before })
 }

@@ -18,7 +18,7 @@ use crate::storage::{Identity, OpenError};
 use crate::telemetry::chain;
 use konsul_api::archive::OfflineRestoreResponse;
 use konsul_api::number::to_u64;
-use konsul_state::{ANONYMOUS, AuditEvent, StateError, Store};
+use konsul_state::{ANONYMOUS_ACCESSOR, AuditEvent, StateError, Store};
 use std::io;
 use std::path::Path;
 
@@ -61,17 +61,17 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
     let row = AuditEvent {
         time_ms: Clock::start().wall().as_millis(),
         event: event::KV_RESTORE,
-        who: "offline restore",
-        from: &from,
-        what: &what,
+        client: "offline restore",
+        client_address: &from,
+        target: &what,
         outcome: "ok",
     };
     let kept = carry_forward(restored.store(), first, &name, row).map_err(InstallError::from).and_then(|forwarded| {
         let node_id = forwarded.node_id;
         let info = NodeInfo {
             name: name.clone(),
-            rpc: config.peer.advertise.clone().unwrap_or_default(),
-            http: config.http.advertise.clone(),
+            peer_address: config.peer.advertise.clone().unwrap_or_default(),
+            http_url: config.http.advertise.clone(),
         };
         let identity =
             Identity { cluster_id: header.cluster_id, node_id, name: name.clone(), is_founder: false, epoch };
@@ -121,6 +121,6 @@ fn count_keys(store: &Store) -> Result<u64, StateError> {
 /// Returns the number of access tokens.
 fn count_tokens(store: &Store) -> Result<u64, StateError> {
     let view = store.view()?;
-    let tokens = view.acl_tokens()?.iter().filter(|row| row.value.accessor != ANONYMOUS).count();
+    let tokens = view.acl_tokens()?.iter().filter(|row| row.value.accessor != ANONYMOUS_ACCESSOR).count();
     Ok(to_u64(tokens))
 }

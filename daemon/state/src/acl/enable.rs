@@ -5,7 +5,7 @@ use super::view::AclMode;
 use super::write::AclWrite;
 use crate::codec::Writer;
 use crate::fields::Encode;
-use crate::proposal::{GROUP, put_group, written};
+use crate::proposal::{TAG_GROUP, expect_written, put_group};
 use crate::version::VERSION_OF_SESSIONS;
 use crate::{NotApplied, Outcome, Proposal};
 
@@ -27,13 +27,13 @@ impl Encode for EnableAcl<'_> {
 
 impl Proposal for EnableAcl<'_> {
     type Outcome = bool;
-    const NUMBER: Option<u8> = Some(GROUP);
+    const NUMBER: Option<u8> = Some(TAG_GROUP);
     const LABELS: &'static [&'static str] = &["acl"];
     const SINCE: u32 = VERSION_OF_SESSIONS;
 
     fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
         match reply {
-            Outcome::Group(each) => each.into_iter().next().map_or_else(|| Err(Outcome::None.into()), written),
+            Outcome::Group(each) => each.into_iter().next().map_or_else(|| Err(Outcome::None.into()), expect_written),
             other => Err(other.into()),
         }
     }

@@ -1,21 +1,21 @@
 //! Logins. An auth method says which issuer's signed tokens are accepted, and binding rules say which identities and roles a login gets.
 
-use super::permission_check::touch;
+use super::permission_check::record_acl_change;
 use super::row::AclToken;
 use crate::fields::{fields, variants};
-use crate::rows::{self, PutEffect, key_refusal, size_refusal};
+use crate::rows::{self, PutEffect, invalid_key_name_reason, too_large_reason};
 use crate::schema::{ACL_BINDINGS, ACL_METHODS, ACL_SECRETS, ACL_TOKENS};
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError};
 
 /// The largest number of auth methods, and also of binding rules.
-pub const ACL_LOGINS_MAX: u64 = 10_000;
+pub const AUTH_METHODS_OR_RULES_MAX: u64 = 10_000;
 /// The largest number of expired tokens that one command deletes.
-const EXPIRED_MAX: usize = 1_000;
+const EXPIRED_PER_COMMAND_MAX: usize = 1_000;
 
 /// An auth method: accepts the signed tokens of one issuer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct AclMethod<'a> {
+pub struct AclAuthMethod<'a> {
     /// Unique.
     pub name: &'a str,
     /// A name for operators.
@@ -32,7 +32,7 @@ pub struct AclMethod<'a> {
 
 /// The kind of identity or role that a binding rule grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum AclBindTo {
+pub enum AclBindType {
     /// The identity of a service.
     #[default]
     Service,
@@ -44,7 +44,7 @@ pub enum AclBindTo {
 
 /// A binding rule: grants an identity or a role to some of the logins.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct AclBinding<'a> {
+pub struct AclBindingRule<'a> {
     /// A random UUID.
     pub id: [u8; 16],
     /// A description for operators.
@@ -54,31 +54,39 @@ pub struct AclBinding<'a> {
     /// An expression over claims that selects the logins; empty: all.
     pub selector: &'a str,
     /// The kind of identity or role that the rule grants.
-    pub to: AclBindTo,
+    pub bind_type: AclBindType,
     /// The name of the service, role or host. It may contain claims.
     pub name: &'a str,
 }
 
-fields!(AclMethod<'a> { name, display_name, description, ttl_ms, is_global, config });
-variants!(AclBindTo { 0 => Service, 1 => Role, 2 => Node });
-fields!(AclBinding<'a> { id, description, method, selector, to, name });
+fields!(AclAuthMethod<'a> { name, display_name, description, ttl_ms, is_global, config });
+variants!(AclBindType { 0 => Service, 1 => Role, 2 => Node });
+fields!(AclBindingRule<'a> { id, description, method, selector, bind_type, name });
 
-pub(super) fn put_method(w: &mut Writes<'_>, index: Index, method: &AclMethod<'_>) -> Result<Outcome, StateError> {
-    if let Some(why) = key_refusal("the name", method.name).or_else(|| size_refusal("the method", method)) {
+pub(super) fn put_method(w: &mut Writes<'_>, index: Index, method: &AclAuthMethod<'_>) -> Result<Outcome, StateError> {
+    if let Some(why) =
+        invalid_key_name_reason("the name", method.name).or_else(|| too_large_reason("the method", method))
+    {
         return Ok(Outcome::Refused(why));
     }
     let at = w.tables.at(ACL_METHODS);
-    if at.len(&w.txn)? >= ACL_LOGINS_MAX && at.get(&w.txn, method.name.as_bytes())?.is_none() {
-        return Ok(Outcome::Refused(format!("there are already {ACL_LOGINS_MAX} auth methods; delete some first")));
+    if at.len(&w.txn)? >= AUTH_METHODS_OR_RULES_MAX && at.get(&w.txn, method.name.as_bytes())?.is_none() {
+        return Ok(Outcome::Refused(format!(
+            "there are already {AUTH_METHODS_OR_RULES_MAX} auth methods; delete some first"
+        )));
     }
-    if rows::put(w, index, ACL_METHODS, method.name.as_bytes(), method)? != PutEffect::Same {
-        touch(w, index, false);
+    if rows::put(w, index, ACL_METHODS, method.name.as_bytes(), method)? != PutEffect::Unchanged {
+        record_acl_change(w, index, false);
     }
     Ok(Outcome::Written(true))
 }
 
-pub(super) fn put_binding(w: &mut Writes<'_>, index: Index, binding: &AclBinding<'_>) -> Result<Outcome, StateError> {
-    if let Some(why) = size_refusal("the binding rule", binding) {
+pub(super) fn put_binding(
+    w: &mut Writes<'_>,
+    index: Index,
+    binding: &AclBindingRule<'_>,
+) -> Result<Outcome, StateError> {
+    if let Some(why) = too_large_reason("the binding rule", binding) {
         return Ok(Outcome::Refused(why));
     }
     if w.tables.at(ACL_METHODS).get(&w.txn, binding.method.as_bytes())?.is_none() {
@@ -88,11 +96,13 @@ pub(super) fn put_binding(w: &mut Writes<'_>, index: Index, binding: &AclBinding
         )));
     }
     let at = w.tables.at(ACL_BINDINGS);
-    if at.len(&w.txn)? >= ACL_LOGINS_MAX && at.get(&w.txn, &binding.id)?.is_none() {
-        return Ok(Outcome::Refused(format!("there are already {ACL_LOGINS_MAX} binding rules; delete some first")));
+    if at.len(&w.txn)? >= AUTH_METHODS_OR_RULES_MAX && at.get(&w.txn, &binding.id)?.is_none() {
+        return Ok(Outcome::Refused(format!(
+            "there are already {AUTH_METHODS_OR_RULES_MAX} binding rules; delete some first"
+        )));
     }
-    if rows::put(w, index, ACL_BINDINGS, &binding.id, binding)? != PutEffect::Same {
-        touch(w, index, false);
+    if rows::put(w, index, ACL_BINDINGS, &binding.id, binding)? != PutEffect::Unchanged {
+        record_acl_change(w, index, false);
     }
     Ok(Outcome::Written(true))
 }
@@ -103,9 +113,9 @@ pub(super) fn delete_method(w: &mut Writes<'_>, index: Index, name: &str) -> Res
         return Ok(Outcome::Written(false));
     }
     let mut bindings = Vec::new();
-    for record in w.tables.at(ACL_BINDINGS).under(&w.txn, &[])? {
+    for record in w.tables.at(ACL_BINDINGS).scan_prefix(&w.txn, &[])? {
         let (id, record) = record?;
-        let row = rows::decode::<AclBinding<'_>>(record).map_err(|e| ACL_BINDINGS.damaged(e))?;
+        let row = rows::decode::<AclBindingRule<'_>>(record).map_err(|e| ACL_BINDINGS.damaged(e))?;
         if row.value.method == name {
             bindings.push(id.to_vec());
         }
@@ -113,34 +123,35 @@ pub(super) fn delete_method(w: &mut Writes<'_>, index: Index, name: &str) -> Res
     for id in bindings {
         w.delete(ACL_BINDINGS, &id)?;
     }
-    delete_tokens(w, usize::MAX, |token| token.method == name)?;
-    touch(w, index, true);
+    delete_tokens(w, usize::MAX, |token| token.auth_method == name)?;
+    record_acl_change(w, index, true);
     Ok(Outcome::Written(true))
 }
 
 pub(super) fn delete_binding(w: &mut Writes<'_>, index: Index, id: &[u8; 16]) -> Result<Outcome, StateError> {
     let was_there = w.delete(ACL_BINDINGS, id)?;
     if was_there {
-        touch(w, index, false);
+        record_acl_change(w, index, false);
     }
     Ok(Outcome::Written(was_there))
 }
 
 /// Deletes expired tokens. No client loses a permission by this, because these tokens are already invalid.
-pub(super) fn delete_expired(w: &mut Writes<'_>, index: Index, now_ms: u64) -> Result<Outcome, StateError> {
-    let deleted = delete_tokens(w, EXPIRED_MAX, |token| token.expires_ms != 0 && token.expires_ms <= now_ms)?;
+pub(super) fn delete_expired_tokens(w: &mut Writes<'_>, index: Index, now_ms: u64) -> Result<Outcome, StateError> {
+    let deleted =
+        delete_tokens(w, EXPIRED_PER_COMMAND_MAX, |token| token.expires_ms != 0 && token.expires_ms <= now_ms)?;
     if deleted > 0 {
-        touch(w, index, false);
+        record_acl_change(w, index, false);
     }
     Ok(Outcome::Written(deleted > 0))
 }
 
 fn delete_tokens(w: &mut Writes<'_>, max: usize, is_due: impl Fn(&AclToken<'_>) -> bool) -> Result<usize, StateError> {
     let mut due = Vec::new();
-    for record in w.tables.at(ACL_TOKENS).under(&w.txn, &[])? {
+    for record in w.tables.at(ACL_TOKENS).scan_prefix(&w.txn, &[])? {
         let row = rows::decode::<AclToken<'_>>(record?.1).map_err(|e| ACL_TOKENS.damaged(e))?;
         if is_due(&row.value) {
-            due.push((row.value.accessor, row.value.secret));
+            due.push((row.value.accessor, row.value.secret_hash));
             if due.len() == max {
                 break;
             }

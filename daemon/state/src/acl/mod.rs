@@ -15,12 +15,14 @@ mod view;
 mod write;
 
 pub use enable::EnableAcl;
-pub use login::{ACL_LOGINS_MAX, AclBindTo, AclBinding, AclMethod};
+pub use login::{AUTH_METHODS_OR_RULES_MAX, AclAuthMethod, AclBindType, AclBindingRule};
 pub use permission_check::AclChecked;
 pub use permissions::Permissions;
 pub use row::{AclPolicy, AclRole, AclToken, Identities, NodeIdentity, ServiceIdentity};
 pub use rule::{Level, Resource, Rule};
-pub use view::{ANONYMOUS, AclMode, MANAGEMENT, MANAGEMENT_NAME, MANAGEMENT_RULES, ResolvedToken};
+pub use view::{
+    ANONYMOUS_ACCESSOR, AclMode, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME, MANAGEMENT_RULES, ResolvedToken,
+};
 pub use write::{ACL_ROWS_MAX, AclWrite};
 
-pub(crate) use permission_check::{ACL_CHECKED, ACL_CHECKED_BY, EncodedCheck, is_check_current};
+pub(crate) use permission_check::{EncodedAclChecked, TAG_ACL_CHECKED, TAG_ACL_CHECKED_AUTHOR, no_revocation_since};

@@ -10,22 +10,22 @@ use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal};
 
 /// The number of the command. A number is never reused.
-pub(crate) const ACL_CHECKED: u8 = 31;
+pub(crate) const TAG_ACL_CHECKED: u8 = 31;
 /// The number of the command if it names its author.
-pub(crate) const ACL_CHECKED_BY: u8 = 34;
+pub(crate) const TAG_ACL_CHECKED_AUTHOR: u8 = 34;
 
 /// Writes the number of the command and its fields.
-pub(crate) struct EncodedCheck<'a> {
+pub(crate) struct EncodedAclChecked<'a> {
     pub(crate) known_revocation: u64,
-    pub(crate) by: Option<Attribution<'a>>,
+    pub(crate) attribution: Option<Attribution<'a>>,
     pub(crate) command: &'a [u8],
 }
 
-impl Encode for EncodedCheck<'_> {
+impl Encode for EncodedAclChecked<'_> {
     fn put(&self, to: &mut Writer) {
-        to.u8(if self.by.is_some() { ACL_CHECKED_BY } else { ACL_CHECKED });
+        to.u8(if self.attribution.is_some() { TAG_ACL_CHECKED_AUTHOR } else { TAG_ACL_CHECKED });
         self.known_revocation.put(to);
-        self.by.iter().for_each(|by| by.put(to));
+        self.attribution.iter().for_each(|by| by.put(to));
         self.command.put(to);
     }
 }
@@ -37,7 +37,7 @@ pub struct AclChecked<'p, P> {
     /// The result of [`crate::View::revocation_index`] at the time of the check.
     pub known_revocation: Index,
     /// The author of the command. The log contains it since cluster version 4.
-    pub by: Option<Attribution<'p>>,
+    pub attribution: Option<Attribution<'p>>,
     /// The proposed command.
     pub proposal: &'p P,
 }
@@ -45,7 +45,12 @@ pub struct AclChecked<'p, P> {
 impl<P: Proposal> Encode for AclChecked<'_, P> {
     fn put(&self, to: &mut Writer) {
         let command = encoded_command(self.proposal);
-        EncodedCheck { known_revocation: self.known_revocation.get(), by: self.by, command: &command }.put(to);
+        EncodedAclChecked {
+            known_revocation: self.known_revocation.get(),
+            attribution: self.attribution,
+            command: &command,
+        }
+        .put(to);
     }
 }
 
@@ -56,12 +61,12 @@ impl<P: Proposal> Proposal for AclChecked<'_, P> {
     const SINCE: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = P::GROUPABLE;
 
-    fn label_position(&self) -> usize {
-        self.proposal.label_position()
+    fn metric_label_position(&self) -> usize {
+        self.proposal.metric_label_position()
     }
 
     fn since(&self) -> u32 {
-        let of_check = if self.by.is_some() { VERSION_OF_AGENTS } else { VERSION_OF_SESSIONS };
+        let of_check = if self.attribution.is_some() { VERSION_OF_AGENTS } else { VERSION_OF_SESSIONS };
         of_check.max(self.proposal.since())
     }
 
@@ -71,17 +76,17 @@ impl<P: Proposal> Proposal for AclChecked<'_, P> {
 }
 
 /// Whether no permissions were revoked after the index `known`.
-pub(crate) fn is_check_current(w: &Writes<'_>, known: u64) -> bool {
-    w.indexes.of(ACL_SECRETS) <= known
+pub(crate) fn no_revocation_since(w: &Writes<'_>, known: u64) -> bool {
+    w.indexes.get(ACL_SECRETS) <= known
 }
 
 /// Records a change of access control at `index`. `revokes` says whether the change may have revoked permissions of a client.
-pub(super) fn touch(w: &mut Writes<'_>, index: Index, revokes: bool) {
+pub(super) fn record_acl_change(w: &mut Writes<'_>, index: Index, revokes: bool) {
     w.indexes.set(ACL_TOKENS, index.get());
-    w.changes.cluster = true;
+    w.changes.affects_cluster_metadata = true;
     if revokes {
         w.indexes.set(ACL_SECRETS, index.get());
         // Wakes blocking queries, because their tokens may have fewer permissions now.
-        w.changes.all = true;
+        w.changes.affects_everything = true;
     }
 }

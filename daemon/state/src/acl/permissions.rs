@@ -21,12 +21,12 @@ struct NameRules {
 
 impl Permissions {
     /// Merges rules. If two rules have the same name, the stronger one applies, no matter which policy it is from.
-    pub fn of<'r>(rules: impl IntoIterator<Item = &'r Rule>) -> Permissions {
+    pub fn from_rules<'r>(rules: impl IntoIterator<Item = &'r Rule>) -> Permissions {
         let mut permissions = Permissions::default();
         for Rule { resource, name, is_prefix, level } in rules {
             let names = permissions.rules.entry(*resource).or_default();
             let names = if *is_prefix { &mut names.prefixes } else { &mut names.exact };
-            let known = names.entry(resource.folded(name.as_bytes())).or_insert(*level);
+            let known = names.entry(resource.normalize_name(name.as_bytes())).or_insert(*level);
             *known = known.merged(*level);
         }
         permissions
@@ -42,7 +42,7 @@ impl Permissions {
         self.needs_list_level
     }
 
-    /// Returns the merged rules. [`Permissions::of`] returns the same permissions for them.
+    /// Returns the merged rules. [`Permissions::from_rules`] returns the same permissions for them.
     pub fn rules(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         for (resource, names) in &self.rules {
@@ -64,8 +64,8 @@ impl Permissions {
     /// Whether a name may be used at the wanted level. The exact rule for the name decides, else the rule with the longest matching prefix.
     pub fn allows(&self, resource: Resource, name: &[u8], wanted: Level) -> bool {
         let Some(names) = self.rules.get(&resource) else { return false };
-        let name = resource.folded(name);
-        let rule = names.exact.get(&name).copied().or_else(|| names.longest_prefix(&name));
+        let name = resource.normalize_name(name);
+        let rule = names.exact.get(&name).copied().or_else(|| names.longest_prefix_level(&name));
         rule.is_some_and(|level| level.includes(wanted))
     }
 
@@ -82,20 +82,24 @@ impl Permissions {
     /// Whether the rule for all names under a prefix allows the level, and no rule for a longer name allows less.
     fn allows_tree(&self, resource: Resource, prefix: &[u8], wanted: Level) -> bool {
         let Some(names) = self.rules.get(&resource) else { return false };
-        names.longest_prefix(prefix).is_some_and(|level| level.includes(wanted))
-            && names.below(prefix).all(|level| level.includes(wanted))
+        names.longest_prefix_level(prefix).is_some_and(|level| level.includes(wanted))
+            && names.levels_under_prefix(prefix).all(|level| level.includes(wanted))
     }
 
     /// Whether a readable name under a prefix is possible. If not, a list of them is always empty.
-    pub fn may_read_below(&self, resource: Resource, prefix: &[u8]) -> bool {
+    pub fn may_read_any_under(&self, resource: Resource, prefix: &[u8]) -> bool {
         let Some(names) = self.rules.get(&resource) else { return false };
-        names.longest_prefix(prefix).into_iter().chain(names.below(prefix)).any(|level| level.includes(Level::Read))
+        names
+            .longest_prefix_level(prefix)
+            .into_iter()
+            .chain(names.levels_under_prefix(prefix))
+            .any(|level| level.includes(Level::Read))
     }
 }
 
 impl NameRules {
     /// Returns the levels of all rules whose names begin with `prefix`.
-    fn below(&self, prefix: &[u8]) -> impl Iterator<Item = Level> {
+    fn levels_under_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = Level> {
         [&self.exact, &self.prefixes].into_iter().flat_map(move |names| {
             let below = names.range(prefix.to_vec()..).take_while(move |(name, _)| name.starts_with(prefix));
             below.map(|(_, level)| *level)
@@ -103,7 +107,7 @@ impl NameRules {
     }
 
     /// Returns the level of the longest prefix rule that matches `name`. It examines only a few rules, however many there are.
-    fn longest_prefix(&self, name: &[u8]) -> Option<Level> {
+    fn longest_prefix_level(&self, name: &[u8]) -> Option<Level> {
         let mut candidate = name;
         loop {
             let before: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, Bound::Included(candidate));
@@ -125,11 +129,11 @@ mod tests {
 
     fn permissions(policies: &[&str]) -> Permissions {
         let rules: Vec<Rule> = policies.iter().flat_map(|text| Rule::parse(text).unwrap()).collect();
-        Permissions::of(&rules)
+        Permissions::from_rules(&rules)
     }
 
     /// Parses rules such as `k app/a deny`: `k` is an exact rule for a key, and `kp` is a prefix rule.
-    fn keys(rules: &[&str]) -> Permissions {
+    fn parse_key_rules(rules: &[&str]) -> Permissions {
         let text = |rule: &&str| {
             let mut words = rule.split(' ');
             let kind = if words.next() == Some("kp") { "key_prefix" } else { "key" };
@@ -161,7 +165,7 @@ mod tests {
             (22, &["kp app/ list"], &[("app/", List, true), ("ap", List, false)]),
         ];
         for (row, rules, requests) in table {
-            let permissions = keys(rules);
+            let permissions = parse_key_rules(rules);
             for (key, wanted, expected) in *requests {
                 let allowed = permissions.allows(Resource::Key, key.as_bytes(), *wanted);
                 assert_eq!(allowed, *expected, "row {row}: {wanted:?} {key}");
@@ -179,7 +183,7 @@ mod tests {
             (18, &["kp app/ write", "k app/x/1 deny"], &[("app/", false), ("app/a", true)]),
         ];
         for (row, rules, requests) in table {
-            let permissions = keys(rules);
+            let permissions = parse_key_rules(rules);
             for (prefix, expected) in *requests {
                 assert_eq!(permissions.allows_deleting_tree(prefix.as_bytes()), *expected, "row {row}: {prefix}");
             }
@@ -205,18 +209,18 @@ mod tests {
         assert_eq!(granted.rules().len(), 4);
         for lists_are_apart in [false, true] {
             let granted = granted.clone().with_list_level(lists_are_apart);
-            let listed = Permissions::of(&granted.rules()).with_list_level(granted.needs_list_level());
+            let listed = Permissions::from_rules(&granted.rules()).with_list_level(granted.needs_list_level());
             assert_eq!(listed, granted);
         }
     }
 
     #[test]
     fn a_prefix_is_scanned_only_if_it_may_contain_a_readable_name() {
-        let permissions = keys(&["kp app/ read", "kp app/x/ deny", "k app/x/y/1 read", "kp b deny"]);
+        let permissions = parse_key_rules(&["kp app/ read", "kp app/x/ deny", "k app/x/y/1 read", "kp b deny"]);
         for (prefix, expected) in
             [("", true), ("a", true), ("app/z", true), ("app/x/", true), ("app/x/z", false), ("b", false), ("c", false)]
         {
-            assert_eq!(permissions.may_read_below(Resource::Key, prefix.as_bytes()), expected, "{prefix:?}");
+            assert_eq!(permissions.may_read_any_under(Resource::Key, prefix.as_bytes()), expected, "{prefix:?}");
         }
     }
 
@@ -231,7 +235,7 @@ mod tests {
         for name in ["", "a", "abc", "abc/", "abc/de", "abe", "ac", "b", "b/c", "b/cb", "b/ccc", "c"] {
             let longest = prefixes.iter().filter(|prefix| name.starts_with(**prefix)).max_by_key(|prefix| prefix.len());
             let expected = longest.map(|prefix| names.prefixes[prefix.as_bytes()]);
-            assert_eq!(names.longest_prefix(name.as_bytes()), expected, "{name:?}");
+            assert_eq!(names.longest_prefix_level(name.as_bytes()), expected, "{name:?}");
         }
     }
 }

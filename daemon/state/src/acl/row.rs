@@ -38,9 +38,9 @@ pub struct AclToken<'a> {
     /// The public id of the token. It does not grant access.
     pub accessor: [u8; 16],
     /// SHA-256 of the secret. The secret is not stored in plain text.
-    pub secret: [u8; 32],
+    pub secret_hash: [u8; 32],
     /// The encrypted secret, for clients that may manage tokens; empty: the secret cannot be read again.
-    pub sealed: &'a [u8],
+    pub sealed_secret: &'a [u8],
     /// A description for operators.
     pub description: &'a str,
     /// The ids of the token's policies.
@@ -56,7 +56,7 @@ pub struct AclToken<'a> {
     /// The time from which the token is invalid; 0: it does not expire.
     pub expires_ms: u64,
     /// The auth method by which the holder logged in; empty: the token was not created by a login.
-    pub method: &'a str,
+    pub auth_method: &'a str,
 }
 
 /// Identities: short forms of common rules.
@@ -89,7 +89,7 @@ pub struct NodeIdentity<'a> {
 fields!(AclPolicy<'a> { id, name, description, rules, datacenters });
 fields!(AclRole<'a> { id, name, description, policies, identities });
 fields!(AclToken<'a> {
-    accessor, secret, sealed, description, policies, roles, identities, is_local, created_ms, expires_ms, method
+    accessor, secret_hash, sealed_secret, description, policies, roles, identities, is_local, created_ms, expires_ms, auth_method
 });
 fields!(Identities<'a> { services, nodes });
 fields!(ServiceIdentity<'a> { name, datacenters });

@@ -54,7 +54,7 @@ pub struct Rule {
 }
 
 /// The kinds of resources as policies spell them. The last field says whether such resources have names.
-const RESOURCES: [(&str, Resource, bool); 10] = [
+const RESOURCE_KEYWORDS: [(&str, Resource, bool); 10] = [
     ("acl", Resource::Acl, false),
     ("agent", Resource::Agent, true),
     ("event", Resource::Event, true),
@@ -73,17 +73,17 @@ const IGNORED_SETTINGS: [&str; 2] = ["intentions", "sentinel"];
 
 impl Resource {
     /// Returns the spelling in policies.
-    pub fn word(self) -> &'static str {
-        RESOURCES.iter().find(|(_, resource, _)| *resource == self).map_or("", |(word, ..)| word)
+    pub fn keyword(self) -> &'static str {
+        RESOURCE_KEYWORDS.iter().find(|(_, resource, _)| *resource == self).map_or("", |(word, ..)| word)
     }
 
     /// Returns the resource with this spelling. Upper and lower case are equal.
-    pub fn from_word(word: &str) -> Option<Resource> {
-        RESOURCES.iter().find(|(known, ..)| known.eq_ignore_ascii_case(word)).map(|(_, resource, _)| *resource)
+    pub fn from_keyword(word: &str) -> Option<Resource> {
+        RESOURCE_KEYWORDS.iter().find(|(known, ..)| known.eq_ignore_ascii_case(word)).map(|(_, resource, _)| *resource)
     }
 
     /// Returns a name in the form in which it is compared. Upper and lower case are equal in names of hosts, services and queries.
-    pub(super) fn folded(self, name: &[u8]) -> Vec<u8> {
+    pub(super) fn normalize_name(self, name: &[u8]) -> Vec<u8> {
         match self {
             Resource::Key | Resource::Event => name.to_vec(),
             _named_in_any_case => name.to_ascii_lowercase(),
@@ -95,7 +95,7 @@ impl Level {
     const ALL: [Level; 4] = [Level::Deny, Level::Read, Level::List, Level::Write];
 
     /// Returns the spelling in policies.
-    pub fn word(self) -> &'static str {
+    pub fn keyword(self) -> &'static str {
         match self {
             Level::Deny => "deny",
             Level::Read => "read",
@@ -106,8 +106,8 @@ impl Level {
 
     /// Returns the level with this spelling. Upper and lower case are equal, because a rule that is meant to deny access must not allow it
     /// because of its spelling.
-    pub fn from_word(word: &str) -> Option<Level> {
-        Level::ALL.into_iter().find(|level| level.word().eq_ignore_ascii_case(word))
+    pub fn from_keyword(word: &str) -> Option<Level> {
+        Level::ALL.into_iter().find(|level| level.keyword().eq_ignore_ascii_case(word))
     }
 
     /// Merges two rules for the same name: deny overrides write, write overrides list, and list overrides read.
@@ -144,14 +144,15 @@ impl Rule {
         for field in parse(text)? {
             let word = field.name.to_ascii_lowercase();
             let (name, is_prefix) = word.strip_suffix("_prefix").map_or((word.as_str(), false), |name| (name, true));
-            let known = RESOURCES.iter().find(|(known, _, has_names)| *known == name && (*has_names || !is_prefix));
+            let known =
+                RESOURCE_KEYWORDS.iter().find(|(known, _, has_names)| *known == name && (*has_names || !is_prefix));
             match known {
-                Some((_, resource, true)) => parse_named(*resource, is_prefix, &field, &field.value, &mut rules)?,
+                Some((_, resource, true)) => parse_named_rules(*resource, is_prefix, &field, &field.value, &mut rules)?,
                 Some((_, resource, false)) => {
                     if rules.iter().any(|rule| rule.resource == *resource) {
                         return Err(format!("line {}: {} appears twice; remove one of them", field.line, field.name));
                     }
-                    let level = level(*resource, &field, &field.value)?;
+                    let level = parse_level(*resource, &field, &field.value)?;
                     rules.push(Rule::new(*resource, "", false, level));
                 }
                 None if IGNORED_RESOURCES.contains(&word.as_str()) => {}
@@ -163,7 +164,7 @@ impl Rule {
 }
 
 /// Parses `key "a" { policy = "read" }`, where the block may also be an object or a list of objects.
-fn parse_named(
+fn parse_named_rules(
     resource: Resource,
     is_prefix: bool,
     field: &Field,
@@ -172,14 +173,16 @@ fn parse_named(
 ) -> Result<(), String> {
     match value {
         Value::List(values) => {
-            values.iter().try_for_each(|value| parse_named(resource, is_prefix, field, value, rules))
+            values.iter().try_for_each(|value| parse_named_rules(resource, is_prefix, field, value, rules))
         }
         Value::Object(fields) => fields.iter().try_for_each(|rule| {
             let level = level_of_block(resource, rule, &rule.value)?;
             rules.push(Rule::new(resource, &rule.name, is_prefix, level));
             Ok(())
         }),
-        Value::Text(_) | Value::Other => Err(format!("line {}: {} needs a name and a block", field.line, field.name)),
+        Value::Text(_) | Value::NumberOrBareWord => {
+            Err(format!("line {}: {} needs a name and a block", field.line, field.name))
+        }
     }
 }
 
@@ -188,14 +191,14 @@ fn level_of_block(resource: Resource, rule: &Field, value: &Value) -> Result<Lev
         Value::Object(fields) => fields,
         // JSON that was converted from HCL has each block in a list.
         Value::List(values) if values.len() == 1 => return level_of_block(resource, rule, &values[0]),
-        Value::List(_) | Value::Text(_) | Value::Other => {
+        Value::List(_) | Value::Text(_) | Value::NumberOrBareWord => {
             return Err(format!("line {}: a block with `policy` is expected for {:?}", rule.line, rule.name));
         }
     };
     let mut found = None;
     for field in fields {
         match field.name.to_ascii_lowercase().as_str() {
-            "policy" => found = Some(level(resource, field, &field.value)?),
+            "policy" => found = Some(parse_level(resource, field, &field.value)?),
             other if IGNORED_SETTINGS.contains(&other) => {}
             _ => return Err(format!("line {}: unknown field {:?}", field.line, field.name)),
         }
@@ -203,11 +206,11 @@ fn level_of_block(resource: Resource, rule: &Field, value: &Value) -> Result<Lev
     found.ok_or_else(|| format!("line {}: {:?} has no `policy`", rule.line, rule.name))
 }
 
-fn level(resource: Resource, field: &Field, value: &Value) -> Result<Level, String> {
+fn parse_level(resource: Resource, field: &Field, value: &Value) -> Result<Level, String> {
     let Value::Text(word) = value else {
         return Err(format!("line {}: a text is expected: read, write or deny", field.line));
     };
-    match Level::from_word(word) {
+    match Level::from_keyword(word) {
         Some(Level::List) if resource != Resource::Key => {
             Err(format!("line {}: only keys support `list`; use read, write or deny", field.line))
         }

@@ -4,7 +4,7 @@
 //! the states of the servers would differ. A change of this parser needs a new cluster version.
 
 /// The maximum nesting depth. Real policies are less deep; the bound protects against malicious text.
-const DEPTH_MAX: usize = 8;
+const NESTING_DEPTH_MAX: usize = 8;
 
 /// The value of a field.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub(super) enum Value {
     Object(Vec<Field>),
     List(Vec<Value>),
     /// A number, or a word without quotes. No rule contains one.
-    Other,
+    NumberOrBareWord,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,31 +27,32 @@ pub(super) struct Field {
 
 /// Parses all fields of the text. The error names the line.
 pub(super) fn parse(text: &str) -> Result<Vec<Field>, String> {
-    let mut parser = Parser { text: text.trim_start_matches('\u{feff}'), at: 0, counted: 0, line: 1 };
+    let mut parser = Parser { text: text.trim_start_matches('\u{feff}'), offset: 0, lines_counted_offset: 0, line: 1 };
     parser.skip_trivia()?;
     let is_json = parser.eat(b'{');
     let fields = parser.fields(is_json, 0)?;
     parser.skip_trivia()?;
-    if parser.at < parser.text.len() { Err(parser.error("there is text after the end")) } else { Ok(fields) }
+    if parser.offset < parser.text.len() { Err(parser.error("there is text after the end")) } else { Ok(fields) }
 }
 
 struct Parser<'t> {
     text: &'t str,
-    at: usize,
+    offset: usize,
     /// The position up to which lines were counted, and its line.
-    counted: usize,
+    lines_counted_offset: usize,
     line: usize,
 }
 
 impl Parser<'_> {
     fn line(&self) -> usize {
-        self.line + self.text.as_bytes()[self.counted..self.at].iter().filter(|byte| **byte == b'\n').count()
+        self.line
+            + self.text.as_bytes()[self.lines_counted_offset..self.offset].iter().filter(|byte| **byte == b'\n').count()
     }
 
     /// Returns the current line, and continues counting from here. Counting from the beginning for each field would take quadratic time.
     fn count_lines(&mut self) -> usize {
         self.line = self.line();
-        self.counted = self.at;
+        self.lines_counted_offset = self.offset;
         self.line
     }
 
@@ -60,16 +61,16 @@ impl Parser<'_> {
     }
 
     fn rest(&self) -> &str {
-        &self.text[self.at..]
+        &self.text[self.offset..]
     }
 
-    fn next(&self) -> Option<u8> {
-        self.text.as_bytes().get(self.at).copied()
+    fn peek(&self) -> Option<u8> {
+        self.text.as_bytes().get(self.offset).copied()
     }
 
     fn eat(&mut self, byte: u8) -> bool {
-        let is_next = self.next() == Some(byte);
-        self.at += usize::from(is_next);
+        let is_next = self.peek() == Some(byte);
+        self.offset += usize::from(is_next);
         is_next
     }
 
@@ -78,11 +79,11 @@ impl Parser<'_> {
         loop {
             let rest = self.rest();
             if rest.starts_with('#') || rest.starts_with("//") {
-                self.at += rest.find('\n').unwrap_or(rest.len());
+                self.offset += rest.find('\n').unwrap_or(rest.len());
             } else if rest.starts_with("/*") {
-                self.at += 2 + rest.find("*/").ok_or_else(|| self.error("a comment is not closed"))?;
+                self.offset += 2 + rest.find("*/").ok_or_else(|| self.error("a comment is not closed"))?;
             } else if let Some(first) = rest.chars().next().filter(|first| first.is_whitespace() || *first == ',') {
-                self.at += first.len_utf8();
+                self.offset += first.len_utf8();
             } else {
                 return Ok(());
             }
@@ -96,7 +97,7 @@ impl Parser<'_> {
             if is_closed && self.eat(b'}') {
                 return Ok(members);
             }
-            if self.next().is_none() {
+            if self.peek().is_none() {
                 return if is_closed { Err(self.error("a block is not closed: } is missing")) } else { Ok(members) };
             }
             members.push(self.field(depth)?);
@@ -106,7 +107,7 @@ impl Parser<'_> {
     /// Parses `name = value`, `"name": value`, `name { … }` or `name "label" { … }`.
     fn field(&mut self, depth: usize) -> Result<Field, String> {
         let line = self.count_lines();
-        if depth > DEPTH_MAX {
+        if depth > NESTING_DEPTH_MAX {
             return Err(self.error("blocks are nested too deeply"));
         }
         let name = self.name()?;
@@ -123,16 +124,16 @@ impl Parser<'_> {
     }
 
     fn value(&mut self, depth: usize) -> Result<Value, String> {
-        if self.next() == Some(b'"') {
+        if self.peek() == Some(b'"') {
             return self.string().map(Value::Text);
         }
         if self.eat(b'{') {
             return self.fields(true, depth + 1).map(Value::Object);
         }
         if !self.eat(b'[') {
-            return self.name().map(|_word| Value::Other);
+            return self.name().map(|_word| Value::NumberOrBareWord);
         }
-        if depth > DEPTH_MAX {
+        if depth > NESTING_DEPTH_MAX {
             return Err(self.error("lists are nested too deeply"));
         }
         let mut values = Vec::new();
@@ -146,7 +147,7 @@ impl Parser<'_> {
     }
 
     fn name(&mut self) -> Result<String, String> {
-        if self.next() == Some(b'"') {
+        if self.peek() == Some(b'"') {
             return self.string();
         }
         let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
@@ -156,12 +157,12 @@ impl Parser<'_> {
             return Err(self.error("a name is expected"));
         }
         let name = rest[..length].to_owned();
-        self.at += length;
+        self.offset += length;
         Ok(name)
     }
 
     fn string(&mut self) -> Result<String, String> {
-        self.at += 1;
+        self.offset += 1;
         let mut text = String::new();
         loop {
             let rest = self.rest();
@@ -170,16 +171,16 @@ impl Parser<'_> {
             };
             text.push_str(&rest[..end]);
             let found = rest.as_bytes()[end];
-            self.at += end + 1;
+            self.offset += end + 1;
             match found {
                 b'"' => return Ok(text),
                 b'\n' => return Err(self.error("a text is not closed: \" is missing in the previous line")),
-                _ => text.push(self.escaped()?),
+                _ => text.push(self.escape_sequence()?),
             }
         }
     }
 
-    fn escaped(&mut self) -> Result<char, String> {
+    fn escape_sequence(&mut self) -> Result<char, String> {
         let rest = self.rest();
         let (character, length) = match rest.as_bytes().first() {
             Some(b'n') => ('\n', 1),
@@ -192,7 +193,7 @@ impl Parser<'_> {
             }
             _ => return Err(self.error("an unknown escape")),
         };
-        self.at += length;
+        self.offset += length;
         Ok(character)
     }
 }

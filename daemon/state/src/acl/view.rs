@@ -1,6 +1,6 @@
 //! Reads access control: finds the token of a secret, and the rules of this token.
 
-use super::login::{AclBinding, AclMethod};
+use super::login::{AclAuthMethod, AclBindingRule};
 use super::permissions::Permissions;
 use super::row::{AclPolicy, AclRole, AclToken, Identities};
 use super::rule::{Level, Resource, Rule};
@@ -16,11 +16,11 @@ use crate::table::TableId;
 use crate::{Index, StateError, View};
 
 /// The id of the policy `global-management`, which always exists and allows everything.
-pub const MANAGEMENT: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
+pub const MANAGEMENT_POLICY_ID: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
 /// The name of that policy.
-pub const MANAGEMENT_NAME: &str = "global-management";
+pub const MANAGEMENT_POLICY_NAME: &str = "global-management";
 /// The accessor of the anonymous token, which applies to clients without a token.
-pub const ANONYMOUS: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
+pub const ANONYMOUS_ACCESSOR: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
 
 /// The mode of access control: what happens to a request that lacks a permission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
@@ -63,39 +63,39 @@ session_prefix "" { policy = "write" }
 impl View {
     /// Returns the mode, which says whether permissions are checked.
     pub fn acl_mode(&self) -> Result<AclMode, StateError> {
-        let record = self.store.tables.at(SM).get(&self.txn, sm::ACL_MODE)?;
+        let record = self.store.tables.at(SM).get(&self.txn, sm::ACL_MODE_KEY)?;
         let mode = record.map(|record| AclMode::get(&mut Reader::new(record), "mode of access control")).transpose();
         Ok(mode.map_err(|e| SM.damaged(e))?.unwrap_or_default())
     }
 
     /// Whether only administrators of a host may administer the cluster while access control is off.
     pub fn is_local_admin_only(&self) -> Result<bool, StateError> {
-        Ok(self.store.tables.at(SM).get(&self.txn, sm::ACL_ADMINISTRATION)?.is_some_and(|record| record == [1]))
+        Ok(self.store.tables.at(SM).get(&self.txn, sm::LOCAL_ADMIN_ONLY_KEY)?.is_some_and(|record| record == [1]))
     }
 
     /// Whether a list of keys requires the level `list`.
-    pub fn acl_key_list(&self) -> Result<bool, StateError> {
-        Ok(self.store.tables.at(SM).get(&self.txn, sm::ACL_KEY_LIST)?.is_some_and(|record| record == [1]))
+    pub fn acl_needs_list_level(&self) -> Result<bool, StateError> {
+        Ok(self.store.tables.at(SM).get(&self.txn, sm::ACL_NEEDS_LIST_LEVEL_KEY)?.is_some_and(|record| record == [1]))
     }
 
     /// Returns the index at which the first token was created.
-    pub fn acl_bootstrapped(&self) -> Result<Option<Index>, StateError> {
-        let record = self.store.tables.at(SM).get(&self.txn, sm::ACL_BOOTSTRAPPED)?;
+    pub fn acl_bootstrap_index(&self) -> Result<Option<Index>, StateError> {
+        let record = self.store.tables.at(SM).get(&self.txn, sm::ACL_BOOTSTRAP_INDEX_KEY)?;
         let index = record.map(|record| Reader::new(record).u64("index of the first token")).transpose();
         Ok(index.map_err(|e| SM.damaged(e))?.map(Index::new))
     }
 
     /// Returns the index of the newest change of access control.
     pub fn acl_index(&self) -> Result<Index, StateError> {
-        Ok(Index::new(TableIndexes::load(&self.store.tables, &self.txn)?.of(ACL_TOKENS)))
+        Ok(Index::new(TableIndexes::load(&self.store.tables, &self.txn)?.get(ACL_TOKENS)))
     }
 
     /// Returns the index of the newest change that may have revoked permissions of a client.
     pub fn revocation_index(&self) -> Result<Index, StateError> {
-        Ok(Index::new(TableIndexes::load(&self.store.tables, &self.txn)?.of(ACL_SECRETS)))
+        Ok(Index::new(TableIndexes::load(&self.store.tables, &self.txn)?.get(ACL_SECRETS)))
     }
 
-    fn acl_id(&self, by_name: TableId, name: &str) -> Result<Option<[u8; 16]>, StateError> {
+    fn acl_id_by_name(&self, by_name: TableId, name: &str) -> Result<Option<[u8; 16]>, StateError> {
         let id = self.store.tables.at(by_name).get(&self.txn, name.as_bytes())?;
         id.map(|id| id.try_into().map_err(|_| by_name.damaged(DecodeError::Invalid { what: "id" }))).transpose()
     }
@@ -106,8 +106,8 @@ impl View {
     }
 
     /// Returns the id of the policy with this name.
-    pub fn acl_policy_named(&self, name: &str) -> Result<Option<[u8; 16]>, StateError> {
-        self.acl_id(ACL_POLICIES_BY_NAME, name)
+    pub fn acl_policy_id_by_name(&self, name: &str) -> Result<Option<[u8; 16]>, StateError> {
+        self.acl_id_by_name(ACL_POLICIES_BY_NAME, name)
     }
 
     /// Returns all policies, ordered by id.
@@ -121,8 +121,8 @@ impl View {
     }
 
     /// Returns the id of the role with this name.
-    pub fn acl_role_named(&self, name: &str) -> Result<Option<[u8; 16]>, StateError> {
-        self.acl_id(ACL_ROLES_BY_NAME, name)
+    pub fn acl_role_id_by_name(&self, name: &str) -> Result<Option<[u8; 16]>, StateError> {
+        self.acl_id_by_name(ACL_ROLES_BY_NAME, name)
     }
 
     /// Returns all roles, ordered by id.
@@ -141,22 +141,22 @@ impl View {
     }
 
     /// Returns the auth method with this name.
-    pub fn acl_method(&self, name: &str) -> Result<Option<Row<AclMethod<'_>>>, StateError> {
+    pub fn acl_method(&self, name: &str) -> Result<Option<Row<AclAuthMethod<'_>>>, StateError> {
         self.row(ACL_METHODS, name.as_bytes())
     }
 
     /// Returns all auth methods, ordered by name.
-    pub fn acl_methods(&self) -> Result<Vec<Row<AclMethod<'_>>>, StateError> {
+    pub fn acl_methods(&self) -> Result<Vec<Row<AclAuthMethod<'_>>>, StateError> {
         self.rows(ACL_METHODS, &[])
     }
 
     /// Returns the binding rule with this id.
-    pub fn acl_binding(&self, id: &[u8; 16]) -> Result<Option<Row<AclBinding<'_>>>, StateError> {
+    pub fn acl_binding(&self, id: &[u8; 16]) -> Result<Option<Row<AclBindingRule<'_>>>, StateError> {
         self.row(ACL_BINDINGS, id)
     }
 
     /// Returns all binding rules, ordered by id.
-    pub fn acl_bindings(&self) -> Result<Vec<Row<AclBinding<'_>>>, StateError> {
+    pub fn acl_bindings(&self) -> Result<Vec<Row<AclBindingRule<'_>>>, StateError> {
         self.rows(ACL_BINDINGS, &[])
     }
 
@@ -168,7 +168,7 @@ impl View {
         datacenter: &str,
     ) -> Result<Option<ResolvedToken>, StateError> {
         let accessor = match secret {
-            None => ANONYMOUS,
+            None => ANONYMOUS_ACCESSOR,
             Some(secret) => match self.store.tables.at(ACL_SECRETS).get(&self.txn, secret)? {
                 Some(accessor) => {
                     accessor.try_into().map_err(|_| ACL_SECRETS.damaged(DecodeError::Invalid { what: "accessor" }))?
@@ -185,39 +185,39 @@ impl View {
             }));
         };
         let mut rules = Vec::new();
-        self.add_policies(&token.policies, datacenter, &mut rules)?;
-        add_identities(&token.identities, datacenter, &mut rules);
+        self.add_policy_rules(&token.policies, datacenter, &mut rules)?;
+        add_identity_rules(&token.identities, datacenter, &mut rules);
         for role in &token.roles {
             if let Some(role) = self.acl_role(role)?.map(|row| row.value) {
-                self.add_policies(&role.policies, datacenter, &mut rules)?;
-                add_identities(&role.identities, datacenter, &mut rules);
+                self.add_policy_rules(&role.policies, datacenter, &mut rules)?;
+                add_identity_rules(&role.identities, datacenter, &mut rules);
             }
         }
         Ok(Some(ResolvedToken {
             accessor,
-            permissions: Permissions::of(&rules).with_list_level(self.acl_key_list()?),
+            permissions: Permissions::from_rules(&rules).with_list_level(self.acl_needs_list_level()?),
             expires_ms: token.expires_ms,
         }))
     }
 
     /// Returns the permissions of the role with this name; `None`: there is no such role.
     pub fn acl_role_permissions(&self, name: &str, datacenter: &str) -> Result<Option<Permissions>, StateError> {
-        let Some(id) = self.acl_role_named(name)? else { return Ok(None) };
+        let Some(id) = self.acl_role_id_by_name(name)? else { return Ok(None) };
         let Some(role) = self.acl_role(&id)?.map(|row| row.value) else { return Ok(None) };
         let mut rules = Vec::new();
-        self.add_policies(&role.policies, datacenter, &mut rules)?;
-        add_identities(&role.identities, datacenter, &mut rules);
-        Ok(Some(Permissions::of(&rules)))
+        self.add_policy_rules(&role.policies, datacenter, &mut rules)?;
+        add_identity_rules(&role.identities, datacenter, &mut rules);
+        Ok(Some(Permissions::from_rules(&rules)))
     }
 
-    fn add_policies(&self, ids: &[[u8; 16]], datacenter: &str, rules: &mut Vec<Rule>) -> Result<(), StateError> {
+    fn add_policy_rules(&self, ids: &[[u8; 16]], datacenter: &str, rules: &mut Vec<Rule>) -> Result<(), StateError> {
         let parsed =
             |text: &str| Rule::parse(text).map_err(|_| ACL_POLICIES.damaged(DecodeError::Invalid { what: "rules" }));
         for id in ids {
-            if *id == MANAGEMENT {
+            if *id == MANAGEMENT_POLICY_ID {
                 rules.extend(parsed(MANAGEMENT_RULES)?);
             } else if let Some(policy) =
-                self.acl_policy(id)?.filter(|row| applies_in(&row.value.datacenters, datacenter))
+                self.acl_policy(id)?.filter(|row| applies_in_datacenter(&row.value.datacenters, datacenter))
             {
                 rules.extend(parsed(policy.value.rules)?);
             }
@@ -226,13 +226,14 @@ impl View {
     }
 }
 
-fn applies_in(datacenters: &[&str], here: &str) -> bool {
+fn applies_in_datacenter(datacenters: &[&str], here: &str) -> bool {
     datacenters.is_empty() || datacenters.iter().any(|datacenter| datacenter.eq_ignore_ascii_case(here))
 }
 
-fn add_identities(identities: &Identities<'_>, datacenter: &str, rules: &mut Vec<Rule>) {
+fn add_identity_rules(identities: &Identities<'_>, datacenter: &str, rules: &mut Vec<Rule>) {
     let read = |resource| Rule::new(resource, "", true, Level::Read);
-    for service in identities.services.iter().filter(|service| applies_in(&service.datacenters, datacenter)) {
+    for service in identities.services.iter().filter(|service| applies_in_datacenter(&service.datacenters, datacenter))
+    {
         let proxy = format!("{}-sidecar-proxy", service.name);
         rules.extend([service.name, &proxy].map(|name| Rule::new(Resource::Service, name, false, Level::Write)));
         rules.extend([read(Resource::Service), read(Resource::Node)]);

@@ -1,13 +1,13 @@
 //! Applies changes of access control.
 
-use super::login::{self, AclBinding, AclMethod};
-use super::permission_check::touch;
+use super::login::{self, AclAuthMethod, AclBindingRule};
+use super::permission_check::record_acl_change;
 use super::row::{AclPolicy, AclRole, AclToken};
 use super::rule::Rule;
-use super::view::{ANONYMOUS, AclMode, MANAGEMENT, MANAGEMENT_NAME};
+use super::view::{ANONYMOUS_ACCESSOR, AclMode, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME};
 use crate::fields::{Encode, encoded, variants};
-use crate::proposal::{LogCommand, proposal, written};
-use crate::rows::{self, PutEffect, key_refusal, size_refusal};
+use crate::proposal::{LogCommand, expect_written, proposal};
+use crate::rows::{self, PutEffect, invalid_key_name_reason, too_large_reason};
 use crate::schema::{
     ACL_METHODS, ACL_POLICIES, ACL_POLICIES_BY_NAME, ACL_ROLES, ACL_ROLES_BY_NAME, ACL_SECRETS, ACL_TOKENS, SM, sm,
 };
@@ -25,9 +25,9 @@ pub enum AclWrite<'a> {
     /// Sets the mode of access control.
     Mode(AclMode),
     /// Sets whether only administrators of a host may administer the cluster while access control is off.
-    HostsOnly(bool),
+    LocalAdminOnly(bool),
     /// Sets whether a list of keys requires the level `list` instead of `read`.
-    KeyList(bool),
+    RequireListLevel(bool),
     /// Creates the first token. This is possible only once.
     Bootstrap(AclToken<'a>),
     /// Creates or replaces a policy.
@@ -43,15 +43,15 @@ pub enum AclWrite<'a> {
     /// Deletes a token, by accessor.
     DeleteToken([u8; 16]),
     /// Creates or replaces an auth method.
-    Method(AclMethod<'a>),
+    AuthMethod(AclAuthMethod<'a>),
     /// Creates or replaces a binding rule.
-    Binding(AclBinding<'a>),
+    BindingRule(AclBindingRule<'a>),
     /// Deletes an auth method, with its binding rules and the tokens of its logins.
-    DeleteMethod(&'a str),
+    DeleteAuthMethod(&'a str),
     /// Deletes a binding rule.
-    DeleteBinding([u8; 16]),
+    DeleteBindingRule([u8; 16]),
     /// Deletes tokens that expired before this time, in milliseconds since 1970. One command deletes only a limited number of them.
-    DeleteExpired(u64),
+    DeleteExpiredTokens(u64),
 }
 
 variants!(AclWrite<'a> {
@@ -63,92 +63,94 @@ variants!(AclWrite<'a> {
     6 => DeletePolicy(id),
     7 => DeleteRole(id),
     8 => DeleteToken(accessor),
-    9 => Method(method),
-    10 => Binding(binding),
-    11 => DeleteMethod(name),
-    12 => DeleteBinding(id),
-    13 => DeleteExpired(now_ms),
-    14 => HostsOnly(is_so),
-    15 => KeyList(is_so),
+    9 => AuthMethod(method),
+    10 => BindingRule(binding),
+    11 => DeleteAuthMethod(name),
+    12 => DeleteBindingRule(id),
+    13 => DeleteExpiredTokens(now_ms),
+    14 => LocalAdminOnly(is_so),
+    15 => RequireListLevel(is_so),
 });
 
 // The outcome is whether the change was made. It is not made if the object to delete does not exist, or if another client has already
 // created the first token.
-proposal!(AclWrite<'_>: 30, "acl", since VERSION_OF_SESSIONS, written -> bool);
+proposal!(AclWrite<'_>: 30, "acl", since VERSION_OF_SESSIONS, expect_written -> bool);
 
 impl<'a> LogCommand<'a> for AclWrite<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
         match self {
             AclWrite::Mode(mode) => {
-                w.put(SM, sm::ACL_MODE, &[&encoded(mode)])?;
-                touch(w, index, true);
+                w.put(SM, sm::ACL_MODE_KEY, &[&encoded(mode)])?;
+                record_acl_change(w, index, true);
                 Ok(Outcome::Written(true))
             }
-            AclWrite::HostsOnly(is_so) => set(w, index, sm::ACL_ADMINISTRATION, *is_so),
-            AclWrite::KeyList(is_so) => set(w, index, sm::ACL_KEY_LIST, *is_so),
+            AclWrite::LocalAdminOnly(is_so) => put_bool_setting(w, index, sm::LOCAL_ADMIN_ONLY_KEY, *is_so),
+            AclWrite::RequireListLevel(is_so) => put_bool_setting(w, index, sm::ACL_NEEDS_LIST_LEVEL_KEY, *is_so),
             AclWrite::Bootstrap(token) => {
-                if w.tables.at(SM).get(&w.txn, sm::ACL_BOOTSTRAPPED)?.is_some() {
+                if w.tables.at(SM).get(&w.txn, sm::ACL_BOOTSTRAP_INDEX_KEY)?.is_some() {
                     return Ok(Outcome::Written(false));
                 }
-                w.put(SM, sm::ACL_BOOTSTRAPPED, &[&encoded(&index.get())])?;
+                w.put(SM, sm::ACL_BOOTSTRAP_INDEX_KEY, &[&encoded(&index.get())])?;
                 put_token(w, index, token)
             }
             AclWrite::Policy(policy) => put_policy(w, index, policy),
-            AclWrite::Role(role) => put_named(w, index, (ACL_ROLES, ACL_ROLES_BY_NAME), (role.id, role.name), role),
+            AclWrite::Role(role) => {
+                put_policy_or_role(w, index, (ACL_ROLES, ACL_ROLES_BY_NAME), (role.id, role.name), role)
+            }
             AclWrite::Token(token) => put_token(w, index, token),
-            AclWrite::DeletePolicy(MANAGEMENT) => Ok(Outcome::Refused(
+            AclWrite::DeletePolicy(MANAGEMENT_POLICY_ID) => Ok(Outcome::Refused(
                 "Delete operation not permitted on the builtin global-management policy".to_owned(),
             )),
             AclWrite::DeletePolicy(id) => {
                 let policy = rows::get::<AclPolicy<'_>>(&w.tables, &w.txn, ACL_POLICIES, id)?;
                 let name = policy.map(|row| row.value.name.to_owned());
-                delete_named(w, index, (ACL_POLICIES, ACL_POLICIES_BY_NAME), *id, name)
+                delete_policy_or_role(w, index, (ACL_POLICIES, ACL_POLICIES_BY_NAME), *id, name)
             }
             AclWrite::DeleteRole(id) => {
                 let role = rows::get::<AclRole<'_>>(&w.tables, &w.txn, ACL_ROLES, id)?;
                 let name = role.map(|row| row.value.name.to_owned());
-                delete_named(w, index, (ACL_ROLES, ACL_ROLES_BY_NAME), *id, name)
+                delete_policy_or_role(w, index, (ACL_ROLES, ACL_ROLES_BY_NAME), *id, name)
             }
-            AclWrite::DeleteToken(ANONYMOUS) => {
+            AclWrite::DeleteToken(ANONYMOUS_ACCESSOR) => {
                 Ok(Outcome::Refused("Delete operation not permitted on the anonymous token".to_owned()))
             }
             AclWrite::DeleteToken(accessor) => {
-                let Some(secret) = secret_of(w, accessor)? else { return Ok(Outcome::Written(false)) };
+                let Some(secret) = token_secret_hash(w, accessor)? else { return Ok(Outcome::Written(false)) };
                 w.delete(ACL_SECRETS, &secret)?;
                 w.delete(ACL_TOKENS, accessor)?;
-                touch(w, index, true);
+                record_acl_change(w, index, true);
                 Ok(Outcome::Written(true))
             }
-            AclWrite::Method(method) => login::put_method(w, index, method),
-            AclWrite::Binding(binding) => login::put_binding(w, index, binding),
-            AclWrite::DeleteMethod(name) => login::delete_method(w, index, name),
-            AclWrite::DeleteBinding(id) => login::delete_binding(w, index, id),
-            AclWrite::DeleteExpired(now_ms) => login::delete_expired(w, index, *now_ms),
+            AclWrite::AuthMethod(method) => login::put_method(w, index, method),
+            AclWrite::BindingRule(binding) => login::put_binding(w, index, binding),
+            AclWrite::DeleteAuthMethod(name) => login::delete_method(w, index, name),
+            AclWrite::DeleteBindingRule(id) => login::delete_binding(w, index, id),
+            AclWrite::DeleteExpiredTokens(now_ms) => login::delete_expired_tokens(w, index, *now_ms),
         }
     }
 }
 
 /// Stores a setting of the cluster.
-fn set(w: &mut Writes<'_>, index: Index, name: &[u8], is_so: bool) -> Result<Outcome, StateError> {
+fn put_bool_setting(w: &mut Writes<'_>, index: Index, name: &[u8], is_so: bool) -> Result<Outcome, StateError> {
     w.put(SM, name, &[&[u8::from(is_so)]])?;
-    touch(w, index, is_so);
+    record_acl_change(w, index, is_so);
     Ok(Outcome::Written(true))
 }
 
-fn secret_of(w: &Writes<'_>, accessor: &[u8; 16]) -> Result<Option<[u8; 32]>, StateError> {
+fn token_secret_hash(w: &Writes<'_>, accessor: &[u8; 16]) -> Result<Option<[u8; 32]>, StateError> {
     let token = rows::get::<AclToken<'_>>(&w.tables, &w.txn, ACL_TOKENS, accessor)?;
-    Ok(token.map(|row| row.value.secret))
+    Ok(token.map(|row| row.value.secret_hash))
 }
 
 fn put_policy(w: &mut Writes<'_>, index: Index, policy: &AclPolicy<'_>) -> Result<Outcome, StateError> {
-    if policy.id == MANAGEMENT || policy.name == MANAGEMENT_NAME {
+    if policy.id == MANAGEMENT_POLICY_ID || policy.name == MANAGEMENT_POLICY_NAME {
         let why = "Changing the Rules for the builtin global-management policy is not permitted";
         return Ok(Outcome::Refused(why.to_owned()));
     }
     if let Err(why) = Rule::parse(policy.rules) {
         return Ok(Outcome::Refused(format!("Invalid Policy: {why}")));
     }
-    put_named(w, index, (ACL_POLICIES, ACL_POLICIES_BY_NAME), (policy.id, policy.name), policy)
+    put_policy_or_role(w, index, (ACL_POLICIES, ACL_POLICIES_BY_NAME), (policy.id, policy.name), policy)
 }
 
 fn refuse_if_full(w: &Writes<'_>, table: TableId, key: &[u8]) -> Result<Option<Outcome>, StateError> {
@@ -160,14 +162,14 @@ fn refuse_if_full(w: &Writes<'_>, table: TableId, key: &[u8]) -> Result<Option<O
 }
 
 /// Stores a policy or a role.
-fn put_named(
+fn put_policy_or_role(
     w: &mut Writes<'_>,
     index: Index,
     (table, by_name): (TableId, TableId),
     (id, name): ([u8; 16], &str),
     row: &impl Encode,
 ) -> Result<Outcome, StateError> {
-    if let Some(why) = key_refusal("the name", name).or_else(|| size_refusal("it", row)) {
+    if let Some(why) = invalid_key_name_reason("the name", name).or_else(|| too_large_reason("it", row)) {
         return Ok(Outcome::Refused(why));
     }
     if let Some(refused) = refuse_if_full(w, table, &id)? {
@@ -176,22 +178,22 @@ fn put_named(
     if w.tables.at(by_name).get(&w.txn, name.as_bytes())?.is_some_and(|known| known != id) {
         return Ok(Outcome::Refused(format!("{name:?} is already in use")));
     }
-    let stale: Vec<Vec<u8>> = names_of(w, by_name, id, name)?;
+    let stale: Vec<Vec<u8>> = former_names(w, by_name, id, name)?;
     for name in stale {
         w.delete(by_name, &name)?;
     }
     let put = rows::put(w, index, table, &id, row)?;
     w.put(by_name, name.as_bytes(), &[&id])?;
-    if put != PutEffect::Same {
-        touch(w, index, put == PutEffect::Changed);
+    if put != PutEffect::Unchanged {
+        record_acl_change(w, index, put == PutEffect::Changed);
     }
     Ok(Outcome::Written(true))
 }
 
 /// Returns the other names that refer to this id: the name before a renaming.
-fn names_of(w: &Writes<'_>, by_name: TableId, id: [u8; 16], but: &str) -> Result<Vec<Vec<u8>>, StateError> {
+fn former_names(w: &Writes<'_>, by_name: TableId, id: [u8; 16], but: &str) -> Result<Vec<Vec<u8>>, StateError> {
     let mut names = Vec::new();
-    for record in w.tables.at(by_name).under(&w.txn, &[])? {
+    for record in w.tables.at(by_name).scan_prefix(&w.txn, &[])? {
         let (name, known) = record?;
         if known == id && name != but.as_bytes() {
             names.push(name.to_vec());
@@ -200,7 +202,7 @@ fn names_of(w: &Writes<'_>, by_name: TableId, id: [u8; 16], but: &str) -> Result
     Ok(names)
 }
 
-fn delete_named(
+fn delete_policy_or_role(
     w: &mut Writes<'_>,
     index: Index,
     (table, by_name): (TableId, TableId),
@@ -210,35 +212,35 @@ fn delete_named(
     let Some(name) = name else { return Ok(Outcome::Written(false)) };
     w.delete(table, &id)?;
     w.delete(by_name, name.as_bytes())?;
-    touch(w, index, true);
+    record_acl_change(w, index, true);
     Ok(Outcome::Written(true))
 }
 
 fn put_token(w: &mut Writes<'_>, index: Index, token: &AclToken<'_>) -> Result<Outcome, StateError> {
-    if let Some(why) = size_refusal("the token", token) {
+    if let Some(why) = too_large_reason("the token", token) {
         return Ok(Outcome::Refused(why));
     }
     if let Some(refused) = refuse_if_full(w, ACL_TOKENS, &token.accessor)? {
         return Ok(refused);
     }
-    if !token.method.is_empty() && w.tables.at(ACL_METHODS).get(&w.txn, token.method.as_bytes())?.is_none() {
-        return Ok(Outcome::Refused(format!("the auth method {:?} no longer exists", token.method)));
+    if !token.auth_method.is_empty() && w.tables.at(ACL_METHODS).get(&w.txn, token.auth_method.as_bytes())?.is_none() {
+        return Ok(Outcome::Refused(format!("the auth method {:?} no longer exists", token.auth_method)));
     }
-    let before = secret_of(w, &token.accessor)?;
-    match w.tables.at(ACL_SECRETS).get(&w.txn, &token.secret)? {
+    let before = token_secret_hash(w, &token.accessor)?;
+    match w.tables.at(ACL_SECRETS).get(&w.txn, &token.secret_hash)? {
         Some(other) if other != token.accessor => {
             return Ok(Outcome::Refused("Invalid Token: SecretID is already in use".to_owned()));
         }
         Some(_) | None => {}
     }
-    if let Some(before) = before.filter(|before| *before != token.secret) {
+    if let Some(before) = before.filter(|before| *before != token.secret_hash) {
         w.delete(ACL_SECRETS, &before)?;
     }
     let put = rows::put(w, index, ACL_TOKENS, &token.accessor, token)?;
-    w.put(ACL_SECRETS, &token.secret, &[&token.accessor])?;
-    if put != PutEffect::Same {
+    w.put(ACL_SECRETS, &token.secret_hash, &[&token.accessor])?;
+    if put != PutEffect::Unchanged {
         // Other new tokens have no clients yet. Clients without a token may already be active when the anonymous token is created.
-        touch(w, index, put == PutEffect::Changed || token.accessor == ANONYMOUS);
+        record_acl_change(w, index, put == PutEffect::Changed || token.accessor == ANONYMOUS_ACCESSOR);
     }
     Ok(Outcome::Written(true))
 }

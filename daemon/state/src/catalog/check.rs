@@ -1,6 +1,6 @@
 //! Writes the health checks of a host, or of one service on it.
 
-use super::{Service, service_names, touch_service};
+use super::{Service, record_service_change, service_names};
 use crate::changes::WatchKind;
 use crate::check::{Check, CheckStatus};
 use crate::rows::{self, PutEffect, Row};
@@ -27,7 +27,7 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result
     };
     let key = rows::key(&[check.node, check.id]);
     let old = w.tables.at(CHECKS).get(&w.txn, &key)?.map(<[u8]>::to_vec);
-    if rows::put(w, index, CHECKS, &key, &check)? == PutEffect::Same {
+    if rows::put(w, index, CHECKS, &key, &check)? == PutEffect::Unchanged {
         return Ok(Ok(()));
     }
     let old = old.as_deref().map(rows::decode::<Check<'_>>).transpose().map_err(|e| CHECKS.damaged(e))?;
@@ -42,25 +42,25 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result
     }
     if let Some(Row { value: old, .. }) = moved {
         w.delete(CHECKS_BY_SERVICE, &rows::key(&[check.node, old.service_id, check.id]))?;
-        touch(w, index, old)?;
+        record_check_change(w, index, old)?;
     }
-    touch(w, index, &check)?;
+    record_check_change(w, index, &check)?;
     if check.status == CheckStatus::Critical {
-        session::end_those_with_check(w, index, check.node, check.id)?;
+        session::end_sessions_of_check(w, index, check.node, check.id)?;
     }
     Ok(Ok(()))
 }
 
 /// Records the change of a check: for the service that the check belongs to, or for all services on the host.
-pub(super) fn touch(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result<(), StateError> {
+pub(super) fn record_check_change(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result<(), StateError> {
     w.indexes.set(CHECKS, index.get());
     if !check.service_id.is_empty() {
-        return touch_service(w, index, WatchKind::Checks, check.service_name);
+        return record_service_change(w, index, WatchKind::Checks, check.service_name);
     }
     // Clients that watch all checks are notified even if the host has no service.
     w.changes.rows.push((WatchKind::Checks, Box::default()));
     for name in service_names(w, check.node)? {
-        touch_service(w, index, WatchKind::Checks, &name)?;
+        record_service_change(w, index, WatchKind::Checks, &name)?;
     }
     Ok(())
 }

@@ -30,7 +30,7 @@ impl StoredRow {
 fields!(StoredRow(..));
 
 /// The version of the format in which nodes send the rows of a host.
-const FORMAT: u8 = 1;
+const WIRE_FORMAT_VERSION: u8 = 1;
 
 /// The stored rows of one host, its services and its checks.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -58,8 +58,8 @@ impl HostRows {
         self.checks.iter().map(StoredRow::check).collect()
     }
 
-    /// Returns a part of complete rows: the same one as [`View::host_part`].
-    pub fn part(&self, services: &[&str], checks: &[&str]) -> Result<HostRows, DecodeError> {
+    /// Returns a part of complete rows: the same one as [`View::host_rows_subset`].
+    pub fn subset(&self, services: &[&str], checks: &[&str]) -> Result<HostRows, DecodeError> {
         let names = |ids: &[&str], id: &str| ids.iter().any(|named| named.eq_ignore_ascii_case(id));
         let mut part = HostRows { node: self.node.clone(), ..HostRows::default() };
         for id in services {
@@ -79,7 +79,7 @@ impl HostRows {
     }
 
     /// Returns the index of the newest change of a row.
-    pub fn newest(&self) -> Result<Index, DecodeError> {
+    pub fn newest_modify_index(&self) -> Result<Index, DecodeError> {
         let node = self.node()?.map(|row| row.modify_index);
         let services = self.services()?.into_iter().map(|row| row.modify_index);
         let checks = self.checks()?.into_iter().map(|row| row.modify_index);
@@ -102,7 +102,7 @@ impl HostRows {
     }
 
     /// Returns these rows with those that have changed.
-    pub fn with_changed(&self, changed: HostRows) -> Result<HostRows, DecodeError> {
+    pub fn with_changed_rows(&self, changed: HostRows) -> Result<HostRows, DecodeError> {
         let mut services = BTreeMap::new();
         for row in self.services.iter().cloned().chain(changed.services) {
             services.insert(rows::key(&[row.service()?.value.id]), row);
@@ -120,21 +120,21 @@ impl HostRows {
 
     /// Encodes the rows for another node.
     pub fn encode(&self) -> Vec<u8> {
-        encode_versioned(FORMAT, self)
+        encode_versioned(WIRE_FORMAT_VERSION, self)
     }
 
     /// Decodes the output of [`HostRows::encode`].
     pub fn decode(bytes: &[u8]) -> Result<HostRows, DecodeError> {
-        decode_versioned(FORMAT, "rows of a host", bytes)
+        decode_versioned(WIRE_FORMAT_VERSION, "rows of a host", bytes)
     }
 }
 
 impl View {
     /// Returns the rows of the host with this name.
-    pub fn host(&self, name: &str) -> Result<HostRows, StateError> {
+    pub fn host_rows(&self, name: &str) -> Result<HostRows, StateError> {
         let prefix = rows::prefix(&[name]);
         let stored_under = |table: TableId| {
-            let records = self.store.tables.at(table).under(&self.txn, &prefix)?;
+            let records = self.store.tables.at(table).scan_prefix(&self.txn, &prefix)?;
             records.map(|record| Ok(StoredRow(record?.1.to_vec()))).collect::<Result<_, StateError>>()
         };
         let node = self.store.tables.at(NODES).get(&self.txn, &rows::key(&[name]))?;
@@ -147,7 +147,7 @@ impl View {
 
     /// Returns the rows of the host, of these services with their checks, and of the checks with these ids. An empty service id stands for
     /// the host itself. The cost does not depend on the other rows of the host.
-    pub fn host_part(&self, name: &str, services: &[&str], checks: &[&str]) -> Result<HostRows, StateError> {
+    pub fn host_rows_subset(&self, name: &str, services: &[&str], checks: &[&str]) -> Result<HostRows, StateError> {
         let get = |table: TableId, key: &[u8]| self.store.tables.at(table).get(&self.txn, key);
         let of_host = rows::prefix(&[name]);
         let mut keys: Vec<Vec<u8>> = checks.iter().map(|id| rows::key(&[name, id])).collect();
@@ -155,7 +155,7 @@ impl View {
         for id in services {
             found.extend(get(SERVICES, &rows::key(&[name, id]))?.map(|record| StoredRow(record.to_vec())));
             let prefix = rows::prefix(&[name, id]);
-            for record in self.store.tables.at(CHECKS_BY_SERVICE).under(&self.txn, &prefix)? {
+            for record in self.store.tables.at(CHECKS_BY_SERVICE).scan_prefix(&self.txn, &prefix)? {
                 keys.push([&of_host, &record?.0[prefix.len()..]].concat());
             }
         }

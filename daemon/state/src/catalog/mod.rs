@@ -25,7 +25,7 @@ pub use write::{CatalogWrite, CheckReport, Deregistration};
 
 pub(crate) use check::put as put_check;
 pub(crate) use node::put as put_node;
-pub(crate) use register::{capacity_refusal, refusal};
+pub(crate) use register::{capacity_refusal, invalid_reason};
 pub(crate) use remove::{remove_check, remove_node, remove_service};
 pub(crate) use service::put as put_service;
 
@@ -41,7 +41,7 @@ fn node_id(w: &Writes<'_>, key: &[u8]) -> Result<Option<String>, StateError> {
 }
 
 /// Records a change that concerns the service with this name: of an instance, of a check, or of a host with an instance.
-fn touch_service(w: &mut Writes<'_>, index: Index, what: WatchKind, name: &str) -> Result<(), StateError> {
+fn record_service_change(w: &mut Writes<'_>, index: Index, what: WatchKind, name: &str) -> Result<(), StateError> {
     let key = rows::key(&[name]);
     w.put(SERVICE_INDEXES, &key, &[&index.get().to_le_bytes()])?;
     w.changes.rows.push((what, key.into()));
@@ -51,7 +51,7 @@ fn touch_service(w: &mut Writes<'_>, index: Index, what: WatchKind, name: &str) 
 /// Returns the names of the services on a host, as spelled in its rows.
 fn service_names(w: &Writes<'_>, node: &str) -> Result<Vec<String>, StateError> {
     let mut names = Vec::new();
-    for record in w.tables.at(SERVICES).under(&w.txn, &rows::prefix(&[node]))? {
+    for record in w.tables.at(SERVICES).scan_prefix(&w.txn, &rows::prefix(&[node]))? {
         let (_, record) = record?;
         let service = rows::decode::<Service<'_>>(record).map_err(|e| SERVICES.damaged(e))?;
         names.push(service.value.name.to_owned());
@@ -65,7 +65,7 @@ fn service_names(w: &Writes<'_>, node: &str) -> Result<Vec<String>, StateError> 
 /// of a last instance is kept for the whole table, so that a client that waits for the service does not see a lower index.
 fn unlink_service(w: &mut Writes<'_>, index: Index, node: &str, service: &Service<'_>) -> Result<(), StateError> {
     w.delete(SERVICES_BY_NAME, &rows::key(&[service.name, node, service.id]))?;
-    let is_last = w.tables.at(SERVICES_BY_NAME).under(&w.txn, &rows::prefix(&[service.name]))?.next().is_none();
+    let is_last = w.tables.at(SERVICES_BY_NAME).scan_prefix(&w.txn, &rows::prefix(&[service.name]))?.next().is_none();
     if is_last {
         let key = rows::key(&[service.name]);
         w.delete(SERVICE_INDEXES, &key)?;
@@ -73,5 +73,5 @@ fn unlink_service(w: &mut Writes<'_>, index: Index, node: &str, service: &Servic
         w.changes.rows.push((WatchKind::Services, key.into()));
         return Ok(());
     }
-    touch_service(w, index, WatchKind::Services, service.name)
+    record_service_change(w, index, WatchKind::Services, service.name)
 }

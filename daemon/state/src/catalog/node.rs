@@ -1,12 +1,12 @@
 //! Hosts of the catalog.
 
 use super::remove::remove_node;
-use super::{node_id, service_names, touch_service};
+use super::{node_id, record_service_change, service_names};
 use crate::changes::WatchKind;
 use crate::check::{Check, CheckStatus};
 use crate::codec::DecodeError;
 use crate::fields::fields;
-use crate::rows::{self, Pairs, PutEffect, Row};
+use crate::rows::{self, PutEffect, Row, StringPairs};
 use crate::schema::{CHECKS, NODES, NODES_BY_ID};
 use crate::writes::Writes;
 use crate::{Index, StateError};
@@ -21,21 +21,21 @@ pub struct Node<'a> {
     /// Its address.
     pub address: &'a str,
     /// Addresses for other networks, by name of the network; `None`: the client gave none.
-    pub tagged_addresses: Option<Pairs<'a>>,
+    pub tagged_addresses: Option<StringPairs<'a>>,
     /// Metadata that clients store with the host; `None`: the client gave none.
-    pub meta: Option<Pairs<'a>>,
+    pub meta: Option<StringPairs<'a>>,
 }
 
 fields!(Node<'a> { name, id, address, tagged_addresses, meta });
 
 /// Writes a host. The error text gives the reason for a refusal.
 pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<Result<(), String>, StateError> {
-    if let Err(why) = reconcile_identity(w, index, node)? {
+    if let Err(why) = reconcile_name_and_id(w, index, node)? {
         return Ok(Err(why));
     }
     let key = rows::key(&[node.name]);
     let known_id = node_id(w, &key)?;
-    if rows::put(w, index, NODES, &key, node)? != PutEffect::Same {
+    if rows::put(w, index, NODES, &key, node)? != PutEffect::Unchanged {
         if let Some(id) = known_id.filter(|id| !id.eq_ignore_ascii_case(node.id)) {
             w.delete(NODES_BY_ID, &rows::key(&[&id]))?;
         }
@@ -46,7 +46,7 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<R
         w.changes.rows.push((WatchKind::Nodes, key.into()));
         // Answers about these services contain the address of the host.
         for name in service_names(w, node.name)? {
-            touch_service(w, index, WatchKind::Services, &name)?;
+            record_service_change(w, index, WatchKind::Services, &name)?;
         }
     }
     Ok(Ok(()))
@@ -54,7 +54,7 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<R
 
 /// Checks the name and the id of a host. If the host was renamed, the row with its old name is deleted. A host cannot take the name of
 /// another host that is alive.
-fn reconcile_identity(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<Result<(), String>, StateError> {
+fn reconcile_name_and_id(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<Result<(), String>, StateError> {
     let known = rows::get::<Node<'_>>(&w.tables, &w.txn, NODES, &rows::key(&[node.name]))?;
     if node.id.is_empty() || known.as_ref().is_some_and(|known| known.value.id.eq_ignore_ascii_case(node.id)) {
         return Ok(Ok(()));

@@ -29,7 +29,7 @@ pub struct Instance<'v> {
 }
 
 /// The first fields of a [`Check`]: host, id and name, and the status.
-type CheckHead<'v> = ((&'v str, &'v str, &'v str), CheckStatus);
+type CheckLeadingFields<'v> = ((&'v str, &'v str, &'v str), CheckStatus);
 
 impl View {
     /// Returns the host with this name.
@@ -63,7 +63,7 @@ impl View {
         &'v self,
         mut each: impl FnMut(&'v str, Row<Service<'v>>) -> Result<(), E>,
     ) -> Result<(), E> {
-        for record in self.store.tables.at(SERVICES).under(&self.txn, &[])? {
+        for record in self.store.tables.at(SERVICES).scan_prefix(&self.txn, &[])? {
             let (key, record) = record?;
             let node = key.split(|byte| *byte == 0).next().unwrap_or_default();
             let node =
@@ -74,14 +74,14 @@ impl View {
     }
 
     /// Returns the number of instances of all services.
-    pub fn service_count(&self) -> Result<u64, StateError> {
+    pub fn total_instance_count(&self) -> Result<u64, StateError> {
         self.store.tables.at(SERVICES).len(&self.txn)
     }
 
     /// Returns the number of instances of one service.
     pub fn instance_count(&self, name: &str) -> Result<u64, StateError> {
         let prefix = rows::prefix(&[name]);
-        let instances = self.store.tables.at(SERVICES_BY_NAME).under(&self.txn, &prefix)?;
+        let instances = self.store.tables.at(SERVICES_BY_NAME).scan_prefix(&self.txn, &prefix)?;
         instances.map(|instance| instance.map(|_| 1_u64)).sum()
     }
 
@@ -101,9 +101,9 @@ impl View {
     }
 
     /// Returns the number of checks in each status, in the order of [`CheckStatus::ALL`].
-    pub fn check_counts(&self) -> Result<[u64; CheckStatus::ALL.len()], StateError> {
+    pub fn check_counts_by_status(&self) -> Result<[u64; CheckStatus::ALL.len()], StateError> {
         let mut counts = [0; CheckStatus::ALL.len()];
-        for record in self.store.tables.at(CHECKS).under(&self.txn, &[])? {
+        for record in self.store.tables.at(CHECKS).scan_prefix(&self.txn, &[])? {
             let check = rows::decode::<Check<'_>>(record?.1).map_err(|e| CHECKS.damaged(e))?.value;
             for (status, count) in CheckStatus::ALL.into_iter().zip(&mut counts) {
                 *count += u64::from(status == check.status);
@@ -113,10 +113,10 @@ impl View {
     }
 
     /// Whether the number of services and checks on a host is larger than `rows_max`.
-    pub fn node_has_more_than(&self, node: &str, rows_max: usize) -> Result<bool, StateError> {
+    pub fn node_rows_exceed(&self, node: &str, rows_max: usize) -> Result<bool, StateError> {
         let prefix = rows::prefix(&[node]);
-        let services = self.store.tables.at(SERVICES).under(&self.txn, &prefix)?;
-        let checks = self.store.tables.at(CHECKS).under(&self.txn, &prefix)?;
+        let services = self.store.tables.at(SERVICES).scan_prefix(&self.txn, &prefix)?;
+        let checks = self.store.tables.at(CHECKS).scan_prefix(&self.txn, &prefix)?;
         services.chain(checks).nth(rows_max).transpose().map(|row| row.is_some())
     }
 
@@ -130,7 +130,7 @@ impl View {
         let prefix = rows::prefix(&[name]);
         let mut instances = Vec::new();
         let mut host: Option<(&[u8], Row<Node<'_>>)> = None;
-        for record in self.store.tables.at(SERVICES_BY_NAME).under(&self.txn, &prefix)? {
+        for record in self.store.tables.at(SERVICES_BY_NAME).scan_prefix(&self.txn, &prefix)? {
             if instances.len() == instances_max {
                 return Ok(None);
             }
@@ -165,9 +165,10 @@ impl View {
     /// Returns all critical checks. Of the others, only the fields up to the status are read.
     pub fn critical_checks(&self) -> Result<Vec<Row<Check<'_>>>, StateError> {
         let mut critical = Vec::new();
-        for record in self.store.tables.at(CHECKS).under(&self.txn, &[])? {
+        for record in self.store.tables.at(CHECKS).scan_prefix(&self.txn, &[])? {
             let (_, record) = record?;
-            let (_names, status) = rows::decode_first::<CheckHead<'_>>(record).map_err(|e| CHECKS.damaged(e))?;
+            let (_names, status) =
+                rows::decode_leading_fields::<CheckLeadingFields<'_>>(record).map_err(|e| CHECKS.damaged(e))?;
             if status == CheckStatus::Critical {
                 critical.push(rows::decode(record).map_err(|e| CHECKS.damaged(e))?);
             }
@@ -176,7 +177,7 @@ impl View {
     }
 
     /// Returns the time at which the status of this check last changed, in milliseconds since 1970, if it is known.
-    pub fn status_since(&self, check: &Check<'_>) -> Result<Option<u64>, StateError> {
+    pub fn status_changed_ms(&self, check: &Check<'_>) -> Result<Option<u64>, StateError> {
         let key = rows::key(&[check.node, check.service_id, check.id]);
         let time = self.store.tables.at(CHECKS_BY_SERVICE).get(&self.txn, &key)?;
         Ok(time.and_then(|time| time.try_into().ok()).map(u64::from_le_bytes))
@@ -192,7 +193,7 @@ impl View {
         let prefix = rows::prefix(&[node, service_id]);
         let of_node = rows::prefix(&[node]);
         let mut checks = Vec::new();
-        for record in self.store.tables.at(CHECKS_BY_SERVICE).under(&self.txn, &prefix)? {
+        for record in self.store.tables.at(CHECKS_BY_SERVICE).scan_prefix(&self.txn, &prefix)? {
             let key = [&of_node, &record?.0[prefix.len()..]].concat();
             let gone = || CHECKS_BY_SERVICE.damaged(DecodeError::Invalid { what: "check" });
             let record = self.store.tables.at(CHECKS).get(&self.txn, &key)?.ok_or_else(gone)?;
@@ -221,7 +222,7 @@ impl View {
                 let invalid = |_| SERVICE_INDEXES.damaged(DecodeError::Invalid { what: "index of a service" });
                 u64::from_le_bytes(bytes.map_err(invalid)?)
             }
-            None => TableIndexes::load(&self.store.tables, &self.txn)?.of(SERVICE_INDEXES),
+            None => TableIndexes::load(&self.store.tables, &self.txn)?.get(SERVICE_INDEXES),
         };
         Ok(Index::new(index.max(1)))
     }

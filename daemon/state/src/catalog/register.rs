@@ -4,13 +4,13 @@ use super::service::check_ids;
 use super::{Node, Service, put_check, put_node, put_service, remove_check};
 use crate::check::Check;
 use crate::fields::fields;
-use crate::rows::{self, name_refusal, size_refusal};
+use crate::rows::{self, invalid_name_reason, too_large_reason};
 use crate::schema::{CHECKS, NODES, SERVICES};
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError};
 
 /// The largest number of checks in one registration.
-const CHECKS_MAX: usize = 256;
+const REGISTRATION_CHECKS_MAX: usize = 256;
 
 /// The largest number of rows of each kind. It is many times the size of a usual cluster, and limits a client that keeps registering new
 /// names.
@@ -37,13 +37,13 @@ fields!(Registration<'a> { node, skip_node_update, service, checks, replace_chec
 
 impl Registration<'_> {
     /// Returns the reason why the state machine refuses this registration, regardless of the content of the catalog.
-    pub fn refusal(&self) -> Option<String> {
-        refusal(self)
+    pub fn invalid_reason(&self) -> Option<String> {
+        invalid_reason(self)
     }
 }
 
 /// Returns the reason why a registration is invalid, regardless of the content of the catalog; `None`: it is valid.
-pub(crate) fn refusal(registration: &Registration<'_>) -> Option<String> {
+pub(crate) fn invalid_reason(registration: &Registration<'_>) -> Option<String> {
     let Registration { node, service, checks, .. } = registration;
     if node.name.is_empty() {
         return Some("Must provide node".to_owned());
@@ -51,21 +51,23 @@ pub(crate) fn refusal(registration: &Registration<'_>) -> Option<String> {
     if service.as_ref().is_some_and(|service| service.name.is_empty()) {
         return Some("Must provide service name with ID".to_owned());
     }
-    if checks.len() > CHECKS_MAX {
-        return Some(format!("{} checks; at most {CHECKS_MAX} are accepted at a time", checks.len()));
+    if checks.len() > REGISTRATION_CHECKS_MAX {
+        return Some(format!("{} checks; at most {REGISTRATION_CHECKS_MAX} are accepted at a time", checks.len()));
     }
     let of_service = service.iter().find_map(|service| {
-        name_refusal("the name of the service", service.name)
-            .or_else(|| name_refusal("the id of the service", service.id))
-            .or_else(|| size_refusal("the service", service))
+        invalid_name_reason("the name of the service", service.name)
+            .or_else(|| invalid_name_reason("the id of the service", service.id))
+            .or_else(|| too_large_reason("the service", service))
     });
     let of_checks = checks.iter().find_map(|check| {
         let unnamed = check.id.is_empty().then(|| "Must provide CheckID or Name of the check".to_owned());
-        unnamed.or_else(|| name_refusal("the id of the check", check.id)).or_else(|| size_refusal("the check", check))
+        unnamed
+            .or_else(|| invalid_name_reason("the id of the check", check.id))
+            .or_else(|| too_large_reason("the check", check))
     });
-    name_refusal("the name of the node", node.name)
-        .or_else(|| name_refusal("the id of the node", node.id))
-        .or_else(|| size_refusal("the node", node))
+    invalid_name_reason("the name of the node", node.name)
+        .or_else(|| invalid_name_reason("the id of the node", node.id))
+        .or_else(|| too_large_reason("the node", node))
         .or(of_service)
         .or(of_checks)
 }
@@ -97,7 +99,7 @@ pub(super) fn register(
     index: Index,
     registration: &Registration<'_>,
 ) -> Result<Outcome, StateError> {
-    if let Some(why) = refusal(registration) {
+    if let Some(why) = invalid_reason(registration) {
         return Ok(Outcome::Refused(why));
     }
     if let Some(why) = capacity_refusal(w, registration)? {

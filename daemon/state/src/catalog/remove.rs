@@ -1,7 +1,7 @@
 //! Removes hosts, services and checks, with everything that depends on them.
 
-use super::check::touch;
-use super::service::{check_ids, ids_under};
+use super::check::record_check_change;
+use super::service::{check_ids, ids_under_name_prefix};
 use super::{Service, node_id, unlink_service};
 use crate::changes::WatchKind;
 use crate::check::Check;
@@ -16,8 +16,8 @@ pub(crate) fn remove_node(w: &mut Writes<'_>, index: Index, node: &str) -> Resul
     if w.tables.at(NODES).get(&w.txn, &key)?.is_none() {
         return Ok(false);
     }
-    session::end_those_of_node(w, index, node)?;
-    for id in ids_under(w, SERVICES, &[node])? {
+    session::end_sessions_of_node(w, index, node)?;
+    for id in ids_under_name_prefix(w, SERVICES, &[node])? {
         remove_service(w, index, node, &id)?;
     }
     for id in check_ids(w, node, "")? {
@@ -53,7 +53,7 @@ pub(crate) fn remove_check(w: &mut Writes<'_>, index: Index, node: &str, id: &st
     let check = rows::decode::<Check<'_>>(&record).map_err(|e| CHECKS.damaged(e))?.value;
     w.delete(CHECKS, &key)?;
     w.delete(CHECKS_BY_SERVICE, &rows::key(&[node, check.service_id, id]))?;
-    touch(w, index, &check)?;
-    session::end_those_with_check(w, index, node, id)?;
+    record_check_change(w, index, &check)?;
+    session::end_sessions_of_check(w, index, node, id)?;
     Ok(true)
 }

@@ -1,11 +1,11 @@
 //! Services: one row for each instance of a service.
 
-use super::{touch_service, unlink_service};
+use super::{record_service_change, unlink_service};
 use crate::changes::WatchKind;
 use crate::check::{Check, Origin};
 use crate::codec::DecodeError;
 use crate::fields::fields;
-use crate::rows::{self, Pairs, PutEffect};
+use crate::rows::{self, PutEffect, StringPairs};
 use crate::schema::{CHECKS, CHECKS_BY_SERVICE, SERVICES, SERVICES_BY_NAME};
 use crate::table::TableId;
 use crate::writes::Writes;
@@ -27,7 +27,7 @@ pub struct Service<'a> {
     /// (name, address, port) for other networks; `None`: the client gave none.
     pub tagged_addresses: Option<Vec<(&'a str, &'a str, u16)>>,
     /// Metadata that clients store with the instance; `None`: the client gave none.
-    pub meta: Option<Pairs<'a>>,
+    pub meta: Option<StringPairs<'a>>,
     /// The weight of the instance in DNS while all its checks pass.
     pub weight_passing: u32,
     /// The weight of the instance in DNS while a check warns.
@@ -64,49 +64,54 @@ fields!(Service<'a> {
 pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &str, service: &Service<'_>) -> Result<(), StateError> {
     let key = rows::key(&[node, service.id]);
     let old = w.tables.at(SERVICES).get(&w.txn, &key)?.map(<[u8]>::to_vec);
-    if rows::put(w, index, SERVICES, &key, service)? == PutEffect::Same {
+    if rows::put(w, index, SERVICES, &key, service)? == PutEffect::Unchanged {
         return Ok(());
     }
     w.indexes.set(SERVICES, index.get());
     w.put(SERVICES_BY_NAME, &rows::key(&[service.name, node, service.id]), &[])?;
-    touch_service(w, index, WatchKind::Services, service.name)?;
+    record_service_change(w, index, WatchKind::Services, service.name)?;
     let Some(old) = old else { return Ok(()) };
     let old = rows::decode::<Service<'_>>(&old).map_err(|e| SERVICES.damaged(e))?.value;
     if !old.name.eq_ignore_ascii_case(service.name) {
         unlink_service(w, index, node, &old)?;
     }
     if old.name != service.name || old.tags != service.tags {
-        rename_checks(w, index, node, service)?;
+        update_service_in_checks(w, index, node, service)?;
     }
     Ok(())
 }
 
 /// Updates the name and the tags of the service in its checks. They are stored there so that a list of checks reads no other rows.
-fn rename_checks(w: &mut Writes<'_>, index: Index, node: &str, service: &Service<'_>) -> Result<(), StateError> {
+fn update_service_in_checks(
+    w: &mut Writes<'_>,
+    index: Index,
+    node: &str,
+    service: &Service<'_>,
+) -> Result<(), StateError> {
     let mut is_changed = false;
     for id in check_ids(w, node, service.id)? {
         let key = rows::key(&[node, &id]);
         let Some(record) = w.tables.at(CHECKS).get(&w.txn, &key)?.map(<[u8]>::to_vec) else { continue };
         let check = rows::decode::<Check<'_>>(&record).map_err(|e| CHECKS.damaged(e))?.value;
         let check = Check { service_name: service.name, service_tags: service.tags.clone(), ..check };
-        if rows::put(w, index, CHECKS, &key, &check)? != PutEffect::Same {
+        if rows::put(w, index, CHECKS, &key, &check)? != PutEffect::Unchanged {
             w.indexes.set(CHECKS, index.get());
             is_changed = true;
         }
     }
-    if is_changed { touch_service(w, index, WatchKind::Checks, service.name) } else { Ok(()) }
+    if is_changed { record_service_change(w, index, WatchKind::Checks, service.name) } else { Ok(()) }
 }
 
 /// Returns the ids of the checks of one instance. An empty `service_id` stands for the host itself.
 pub(super) fn check_ids(w: &Writes<'_>, node: &str, service_id: &str) -> Result<Vec<String>, StateError> {
-    ids_under(w, CHECKS_BY_SERVICE, &[node, service_id])
+    ids_under_name_prefix(w, CHECKS_BY_SERVICE, &[node, service_id])
 }
 
 /// Returns the ids with which the keys below these names end.
-pub(super) fn ids_under(w: &Writes<'_>, table: TableId, names: &[&str]) -> Result<Vec<String>, StateError> {
+pub(super) fn ids_under_name_prefix(w: &Writes<'_>, table: TableId, names: &[&str]) -> Result<Vec<String>, StateError> {
     let prefix = rows::prefix(names);
     let mut ids = Vec::new();
-    for record in w.tables.at(table).under(&w.txn, &prefix)? {
+    for record in w.tables.at(table).scan_prefix(&w.txn, &prefix)? {
         let id = std::str::from_utf8(&record?.0[prefix.len()..]);
         ids.push(id.map_err(|_| table.damaged(DecodeError::Invalid { what: "id" }))?.to_owned());
     }

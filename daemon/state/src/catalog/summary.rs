@@ -13,7 +13,7 @@ pub struct ServiceSummary<'v> {
     /// The tags of all instances together.
     pub tags: BTreeSet<&'v str>,
     /// The number of instances in each status, in the order of [`CheckStatus::ALL`].
-    pub instances: [u64; CheckStatus::ALL.len()],
+    pub instances_by_status: [u64; CheckStatus::ALL.len()],
 }
 
 /// A host and its status.
@@ -26,7 +26,7 @@ pub struct NodeSummary<'v> {
     /// The worst status of the host's own checks, without those of its services.
     pub status: CheckStatus,
     /// The number of service instances on the host.
-    pub services: u64,
+    pub instance_count: u64,
 }
 
 /// An overview of the whole catalog.
@@ -45,7 +45,7 @@ impl View {
     pub fn catalog_summary(&self) -> Result<CatalogSummary<'_>, StateError> {
         // The worst status by host and service id. The empty id stands for the host.
         let mut worst: BTreeMap<Vec<u8>, CheckStatus> = BTreeMap::new();
-        for record in self.store.tables.at(CHECKS).under(&self.txn, &[])? {
+        for record in self.store.tables.at(CHECKS).scan_prefix(&self.txn, &[])? {
             let check = rows::decode::<Check<'_>>(record?.1).map_err(|e| CHECKS.damaged(e))?.value;
             let status = worst.entry(rows::key(&[check.node, check.service_id])).or_insert(CheckStatus::Passing);
             *status = check.status.max(*status);
@@ -59,14 +59,14 @@ impl View {
                 name: node.name,
                 address: node.address,
                 status: status(node.name, ""),
-                services: u64::try_from(of_node.len()).unwrap_or(u64::MAX),
+                instance_count: u64::try_from(of_node.len()).unwrap_or(u64::MAX),
             });
             for Row { value: service, .. } in of_node {
                 let summary = services.entry(rows::key(&[service.name])).or_default();
                 summary.name = service.name;
                 summary.tags.extend(service.tags.unwrap_or_default());
                 let found = status(node.name, service.id).max(status(node.name, ""));
-                for (known, count) in CheckStatus::ALL.into_iter().zip(&mut summary.instances) {
+                for (known, count) in CheckStatus::ALL.into_iter().zip(&mut summary.instances_by_status) {
                     *count += u64::from(known == found);
                 }
             }

@@ -4,8 +4,8 @@ use super::register::{Registration, register};
 use super::{put_check, remove_check, remove_node, remove_service};
 use crate::check::{Check, CheckStatus, Origin};
 use crate::fields::{fields, variants};
-use crate::proposal::{ChangedRows, Extent, LogCommand, done_or_written};
-use crate::rows::{self, size_refusal};
+use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_none_or_written};
+use crate::rows::{self, too_large_reason};
 use crate::schema::{CHECKS, NODES};
 use crate::version::VERSION_OF_SESSIONS;
 use crate::writes::Writes;
@@ -20,7 +20,7 @@ pub enum CatalogWrite<'a> {
     /// Removes an object. The outcome is [`crate::Outcome::Written`]: whether the object existed.
     Deregister(Deregistration<'a>),
     /// Reports the result of a check. The outcome is [`crate::Outcome::Written`]: whether the check exists.
-    Report(CheckReport<'a>),
+    ReportCheck(CheckReport<'a>),
 }
 
 /// Removes a host with everything on it, or one service with its checks, or one check.
@@ -47,7 +47,7 @@ pub struct CheckReport<'a> {
     pub output: &'a str,
 }
 
-variants!(CatalogWrite<'a> { 25 => Register(registration), 26 => Deregister(deregistration), 27 => Report(report) });
+variants!(CatalogWrite<'a> { 25 => Register(registration), 26 => Deregister(deregistration), 27 => ReportCheck(report) });
 fields!(Deregistration<'a> { node, service_id, check_id });
 fields!(CheckReport<'a> { node, check_id, status, output });
 
@@ -59,7 +59,7 @@ impl CatalogWrite<'_> {
             CatalogWrite::Register(registration) => {
                 !registration.checks.iter().any(|check| check.origin == Origin::Cluster)
             }
-            CatalogWrite::Deregister(_) | CatalogWrite::Report(_) => false,
+            CatalogWrite::Deregister(_) | CatalogWrite::ReportCheck(_) => false,
         }
     }
 }
@@ -72,16 +72,16 @@ impl Proposal for CatalogWrite<'_> {
     const SINCE: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = true;
 
-    fn label_position(&self) -> usize {
+    fn metric_label_position(&self) -> usize {
         match self {
             CatalogWrite::Register(_) => 0,
             CatalogWrite::Deregister(_) => 1,
-            CatalogWrite::Report(_) => 2,
+            CatalogWrite::ReportCheck(_) => 2,
         }
     }
 
     fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
-        done_or_written(reply)
+        expect_none_or_written(reply)
     }
 }
 
@@ -98,7 +98,7 @@ impl<'a> LogCommand<'a> for CatalogWrite<'a> {
                 };
                 Ok(Outcome::Written(removed))
             }
-            CatalogWrite::Report(report) => {
+            CatalogWrite::ReportCheck(report) => {
                 let CheckReport { node, check_id, status, output } = *report;
                 let Some(record) = w.tables.at(CHECKS).get(&w.txn, &rows::key(&[node, check_id]))?.map(<[u8]>::to_vec)
                 else {
@@ -106,7 +106,7 @@ impl<'a> LogCommand<'a> for CatalogWrite<'a> {
                 };
                 let check = rows::decode::<Check<'_>>(&record).map_err(|e| CHECKS.damaged(e))?.value;
                 let check = Check { status, output, ..check };
-                if let Some(why) = size_refusal("the check", &check) {
+                if let Some(why) = too_large_reason("the check", &check) {
                     return Ok(Outcome::Refused(why));
                 }
                 Ok(match put_check(w, index, &check)? {
@@ -118,7 +118,7 @@ impl<'a> LogCommand<'a> for CatalogWrite<'a> {
     }
 
     fn changed_rows(&self) -> Option<ChangedRows<'a>> {
-        let host = |name: &str| ChangedRows::Known(Extent::Host, vec![(NODES, rows::key(&[name]).into())]);
+        let host = |name: &str| ChangedRows::Known(ChangeScope::WholeHost, vec![(NODES, rows::key(&[name]).into())]);
         Some(match self {
             // The registration may remove a host that has this id and another name.
             CatalogWrite::Register(registration)
@@ -128,9 +128,10 @@ impl<'a> LogCommand<'a> for CatalogWrite<'a> {
             }
             CatalogWrite::Register(registration) => host(registration.node.name),
             CatalogWrite::Deregister(deregistration) => host(deregistration.node),
-            CatalogWrite::Report(report) => {
-                ChangedRows::Known(Extent::Check, vec![(CHECKS, rows::key(&[report.node, report.check_id]).into())])
-            }
+            CatalogWrite::ReportCheck(report) => ChangedRows::Known(
+                ChangeScope::CheckAndLockedKeys,
+                vec![(CHECKS, rows::key(&[report.node, report.check_id]).into())],
+            ),
         })
     }
 }

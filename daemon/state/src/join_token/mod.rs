@@ -6,12 +6,12 @@
 mod record;
 
 pub(crate) use record::decode;
-pub use record::{JoinToken, JoinTokenRevoked, JoinTokenUse};
+pub use record::{JoinToken, JoinTokenRevocation, JoinTokenUse};
 
 use crate::agent_host::{self, AgentHost};
-use crate::audit::{self, AuditEvent, text_refusal};
+use crate::audit::{self, AuditEvent, invalid_text_reason};
 use crate::fields::fields;
-use crate::proposal::{LogCommand, done, proposal, written};
+use crate::proposal::{LogCommand, expect_no_result, expect_written, proposal};
 use crate::schema::JOIN_TOKENS;
 use crate::version::{VERSION_MIN, VERSION_OF_AGENTS};
 use crate::writes::Writes;
@@ -21,7 +21,7 @@ use record::id_text;
 /// The largest number of nodes that may join with one token, unless it is for any number.
 pub const JOIN_TOKEN_USES_MAX: u32 = 1_000;
 /// Stands for any number of nodes. Only tokens for agents may have it.
-pub const JOIN_TOKEN_USES_ANY: u32 = u32::MAX;
+pub const JOIN_TOKEN_USES_UNLIMITED: u32 = u32::MAX;
 /// Stands for a token without an end. Only tokens for agents have it: those for the hosts of an autoscaling group.
 pub const JOIN_TOKEN_UNTIL_REVOKED: u64 = u64::MAX;
 /// The largest number of tokens.
@@ -33,34 +33,34 @@ pub struct CreateJoinToken<'a> {
     /// The public id of the token: eight characters of `a-z2-7`.
     pub id: [u8; 8],
     /// The public key that belongs to the token's secret. The state does not contain the secret.
-    pub key: [u8; 32],
+    pub public_key: [u8; 32],
     /// The role of a node that joins with the token.
     pub role: JoinRole,
-    /// The number of nodes that may join with the token: at most [`JOIN_TOKEN_USES_MAX`], or [`JOIN_TOKEN_USES_ANY`].
+    /// The number of nodes that may join with the token: at most [`JOIN_TOKEN_USES_MAX`], or [`JOIN_TOKEN_USES_UNLIMITED`].
     pub uses_max: u32,
     /// The creation time. Tokens that have expired by then are deleted.
     pub created_ms: u64,
     /// The time from which no node can join with the token, or [`JOIN_TOKEN_UNTIL_REVOKED`].
     pub expires_ms: u64,
     /// The client that requested the token.
-    pub by: &'a str,
+    pub requested_by: &'a str,
     /// The address of that client.
-    pub from: &'a str,
+    pub client_address: &'a str,
 }
 
-fields!(CreateJoinToken<'a> { id, key, role, uses_max, created_ms, expires_ms, by, from });
+fields!(CreateJoinToken<'a> { id, public_key, role, uses_max, created_ms, expires_ms, requested_by, client_address });
 
 impl CreateJoinToken<'_> {
     /// Returns the reason why the token is invalid, regardless of the state; `None`: it is valid.
-    fn refusal(&self) -> Option<String> {
+    fn invalid_reason(&self) -> Option<String> {
         let CreateJoinToken { id, role, uses_max, created_ms, expires_ms, .. } = self;
-        if let Some(why) = text_refusal([self.by, self.from]) {
+        if let Some(why) = invalid_text_reason([self.requested_by, self.client_address]) {
             return Some(why);
         }
         if !id.iter().all(|byte| matches!(byte, b'a'..=b'z' | b'2'..=b'7')) {
             return Some(format!("a token id is 8 characters of a-z and 2-7, not {}", id_text(id)));
         }
-        let is_for_any = *role == JoinRole::Agent && *uses_max == JOIN_TOKEN_USES_ANY;
+        let is_for_any = *role == JoinRole::Agent && *uses_max == JOIN_TOKEN_USES_UNLIMITED;
         if !is_for_any && !(1..=JOIN_TOKEN_USES_MAX).contains(uses_max) {
             return Some(format!("a token is for 1 to {JOIN_TOKEN_USES_MAX} nodes, not {uses_max}"));
         }
@@ -79,19 +79,35 @@ impl Proposal for CreateJoinToken<'_> {
     }
 
     fn outcome(reply: Outcome) -> Result<(), NotApplied> {
-        done(reply)
+        expect_no_result(reply)
     }
 }
 
 impl<'a> LogCommand<'a> for CreateJoinToken<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        if let Some(why) = self.refusal() {
+        if let Some(why) = self.invalid_reason() {
             return Ok(Outcome::Refused(why));
         }
-        let CreateJoinToken { id, key, role, uses_max, created_ms, expires_ms, by, from } = *self;
-        let (by, from) = (by.to_owned(), from.to_owned());
+        let CreateJoinToken { id, public_key, role, uses_max, created_ms, expires_ms, requested_by, client_address } =
+            *self;
+        let (requested_by, client_address) = (requested_by.to_owned(), client_address.to_owned());
         let (revoked, uses) = (None, Vec::new());
-        create(w, index, &JoinToken { id, key, role, uses_max, created_ms, expires_ms, by, from, revoked, uses })
+        create(
+            w,
+            index,
+            &JoinToken {
+                id,
+                public_key,
+                role,
+                uses_max,
+                created_ms,
+                expires_ms,
+                created_by: requested_by,
+                client_address,
+                revoked,
+                uses,
+            },
+        )
     }
 }
 
@@ -103,20 +119,20 @@ pub struct RevokeJoinToken<'a> {
     /// The time of the revocation.
     pub now_ms: u64,
     /// The client that requested the revocation.
-    pub by: &'a str,
+    pub requested_by: &'a str,
     /// The address of that client.
-    pub from: &'a str,
+    pub client_address: &'a str,
 }
 
-fields!(RevokeJoinToken<'a> { id, now_ms, by, from });
+fields!(RevokeJoinToken<'a> { id, now_ms, requested_by, client_address });
 
 // The outcome is whether the token exists.
-proposal!(RevokeJoinToken<'_>: 11, "token_revoke", since VERSION_MIN, written -> bool);
+proposal!(RevokeJoinToken<'_>: 11, "token_revoke", since VERSION_MIN, expect_written -> bool);
 
 impl<'a> LogCommand<'a> for RevokeJoinToken<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        let RevokeJoinToken { id, now_ms, by, from } = *self;
-        if let Some(why) = text_refusal([by, from]) {
+        let RevokeJoinToken { id, now_ms, requested_by, client_address } = *self;
+        if let Some(why) = invalid_text_reason([requested_by, client_address]) {
             return Ok(Outcome::Refused(why));
         }
         let Some(mut token) = get(w, &id)? else {
@@ -125,10 +141,17 @@ impl<'a> LogCommand<'a> for RevokeJoinToken<'a> {
         if token.revoked.is_some() {
             return Ok(Outcome::Written(true));
         }
-        token.revoked = Some(JoinTokenRevoked { at_ms: now_ms, by: by.to_owned() });
+        token.revoked = Some(JoinTokenRevocation { at_ms: now_ms, client: requested_by.to_owned() });
         put(w, &token)?;
         let what = format!("token {}", id_text(&id));
-        let event = AuditEvent { time_ms: now_ms, event: "token.revoke", who: by, from, what: &what, outcome: "ok" };
+        let event = AuditEvent {
+            time_ms: now_ms,
+            event: "token.revoke",
+            client: requested_by,
+            client_address,
+            target: &what,
+            outcome: "ok",
+        };
         audit::append(w, index, &[event])?;
         Ok(Outcome::Written(true))
     }
@@ -146,12 +169,12 @@ pub struct UseJoinToken<'a> {
     /// The node's name.
     pub name: &'a str,
     /// SHA-256 of its public key (SPKI).
-    pub spki: [u8; 32],
+    pub spki_hash: [u8; 32],
     /// The address of the node.
-    pub from: &'a str,
+    pub node_address: &'a str,
 }
 
-fields!(UseJoinToken<'a> { id, now_ms, name, spki, from });
+fields!(UseJoinToken<'a> { id, now_ms, name, spki_hash, node_address });
 
 /// The outcome is the role in which the node joins, or the reason why it may not join.
 impl Proposal for UseJoinToken<'_> {
@@ -167,35 +190,59 @@ impl Proposal for UseJoinToken<'_> {
 
 impl<'a> LogCommand<'a> for UseJoinToken<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        let UseJoinToken { id, now_ms, name, spki, from } = *self;
-        if let Some(why) = text_refusal([name, from]) {
+        let UseJoinToken { id, now_ms, name, spki_hash, node_address } = *self;
+        if let Some(why) = invalid_text_reason([name, node_address]) {
             return Ok(Outcome::Refused(why));
         }
         let token = get(w, &id)?;
         let has_joined = match &token {
             // An agent that was removed joins like a new one.
-            Some(token) if token.role == JoinRole::Agent => agent_host::has_joined(w, name, &spki)?,
-            Some(token) => token.was_used_by(&spki),
+            Some(token) if token.role == JoinRole::Agent => agent_host::has_joined(w, name, &spki_hash)?,
+            Some(token) => token.was_used_by(&spki_hash),
             None => false,
         };
-        let checked = token.as_ref().map_or(Err(JoinTokenRefusal::Unknown), |token| token.check(now_ms, has_joined));
+        let checked =
+            token.as_ref().map_or(Err(JoinTokenRefusal::Unknown), |token| token.authorize_join(now_ms, has_joined));
         // The same node repeats its request because it missed the response. The first request is already in the audit.
         if checked.is_ok() && has_joined {
             return Ok(Outcome::JoinTokenUsed(checked));
         }
         let (what, outcome) = match checked {
-            Ok(role) => (format!("token {} role={}", id_text(&id), role.word()), "ok".to_owned()),
-            Err(refusal) => (format!("token {}", id_text(&id)), format!("refused: {}", refusal.word())),
+            Ok(role) => (format!("token {} role={}", id_text(&id), role.api_name()), "ok".to_owned()),
+            Err(refusal) => (format!("token {}", id_text(&id)), format!("refused: {}", refusal.label())),
         };
-        let event = AuditEvent { time_ms: now_ms, event: "token.use", who: name, from, what: &what, outcome: &outcome };
+        let event = AuditEvent {
+            time_ms: now_ms,
+            event: "token.use",
+            client: name,
+            client_address: node_address,
+            target: &what,
+            outcome: &outcome,
+        };
         audit::append(w, index, &[event])?;
         let (Ok(role), Some(mut token)) = (checked, token) else { return Ok(Outcome::JoinTokenUsed(checked)) };
         if role == JoinRole::Agent {
             let is_autoscaled = token.is_for_autoscaling();
-            agent_host::add(w, index, &AgentHost { name, spki, from, token: id, joined_ms: now_ms, is_autoscaled })?;
+            agent_host::add(
+                w,
+                index,
+                &AgentHost {
+                    name,
+                    spki_hash,
+                    join_address: node_address,
+                    join_token_id: id,
+                    joined_ms: now_ms,
+                    is_autoscaled,
+                },
+            )?;
         }
-        if token.uses_max != JOIN_TOKEN_USES_ANY {
-            token.uses.push(JoinTokenUse { spki, name: name.to_owned(), from: from.to_owned(), at_ms: now_ms });
+        if token.uses_max != JOIN_TOKEN_USES_UNLIMITED {
+            token.uses.push(JoinTokenUse {
+                spki_hash,
+                name: name.to_owned(),
+                node_address: node_address.to_owned(),
+                at_ms: now_ms,
+            });
             put(w, &token)?;
         }
         Ok(Outcome::JoinTokenUsed(checked))
@@ -208,20 +255,20 @@ fn get(w: &Writes<'_>, id: &[u8; 8]) -> Result<Option<JoinToken>, StateError> {
 }
 
 fn put(w: &mut Writes<'_>, token: &JoinToken) -> Result<(), StateError> {
-    w.changes.cluster = true;
+    w.changes.affects_cluster_metadata = true;
     w.tables.at(JOIN_TOKENS).put(&mut w.txn, &token.id, &token.encode())
 }
 
 fn create(w: &mut Writes<'_>, index: Index, token: &JoinToken) -> Result<Outcome, StateError> {
     if let Some(old) = get(w, &token.id)? {
-        if old.key == token.key {
+        if old.public_key == token.public_key {
             return Ok(Outcome::None);
         }
         return Ok(Outcome::Refused(format!("another token already has the id {}: create a new one", token.id_text())));
     }
-    sweep(w, |old| token.created_ms >= old.expires_ms)?;
+    delete_tokens_if(w, |old| token.created_ms >= old.expires_ms)?;
     if w.tables.at(JOIN_TOKENS).len(&w.txn)? >= JOIN_TOKENS_MAX {
-        sweep(w, |old| old.is_unusable(token.created_ms))?;
+        delete_tokens_if(w, |old| old.is_unusable(token.created_ms))?;
     }
     if w.tables.at(JOIN_TOKENS).len(&w.txn)? >= JOIN_TOKENS_MAX {
         let why =
@@ -229,27 +276,34 @@ fn create(w: &mut Writes<'_>, index: Index, token: &JoinToken) -> Result<Outcome
         return Ok(Outcome::Refused(why));
     }
     put(w, token)?;
-    let (id, role) = (token.id_text(), token.role.word());
-    let uses = if token.uses_max == JOIN_TOKEN_USES_ANY { "any".to_owned() } else { token.uses_max.to_string() };
+    let (id, role) = (token.id_text(), token.role.api_name());
+    let uses = if token.uses_max == JOIN_TOKEN_USES_UNLIMITED { "any".to_owned() } else { token.uses_max.to_string() };
     let end = if token.is_for_autoscaling() { "never".to_owned() } else { token.expires_ms.to_string() };
     let what = format!("token {id} role={role} uses={uses} expires_ms={end}");
-    let (who, from) = (token.by.as_str(), token.from.as_str());
-    let event = AuditEvent { time_ms: token.created_ms, event: "token.create", who, from, what: &what, outcome: "ok" };
+    let (client, client_address) = (token.created_by.as_str(), token.client_address.as_str());
+    let event = AuditEvent {
+        time_ms: token.created_ms,
+        event: "token.create",
+        client,
+        client_address,
+        target: &what,
+        outcome: "ok",
+    };
     audit::append(w, index, &[event])?;
     Ok(Outcome::None)
 }
 
 /// Deletes the tokens for which `is_over` is true. A used-up token is kept until it expires, so that another attempt receives the reason.
-fn sweep(w: &mut Writes<'_>, is_over: impl Fn(&JoinToken) -> bool) -> Result<(), StateError> {
-    let tokens = all(w.tables.at(JOIN_TOKENS).under(&w.txn, &[])?)?;
+fn delete_tokens_if(w: &mut Writes<'_>, is_over: impl Fn(&JoinToken) -> bool) -> Result<(), StateError> {
+    let tokens = decode_all(w.tables.at(JOIN_TOKENS).scan_prefix(&w.txn, &[])?)?;
     for token in tokens.iter().filter(|token| is_over(token)) {
         w.tables.at(JOIN_TOKENS).delete(&mut w.txn, &token.id)?;
-        w.changes.cluster = true;
+        w.changes.affects_cluster_metadata = true;
     }
     Ok(())
 }
 
-fn all<'t>(
+fn decode_all<'t>(
     records: impl Iterator<Item = Result<(&'t [u8], &'t [u8]), StateError>>,
 ) -> Result<Vec<JoinToken>, StateError> {
     records.map(|r| r.and_then(|(key, value)| decode(key, value).map_err(|e| JOIN_TOKENS.damaged(e)))).collect()
@@ -264,6 +318,6 @@ impl View {
 
     /// Returns all tokens, ordered by id.
     pub fn join_tokens(&self) -> Result<Vec<JoinToken>, StateError> {
-        all(self.store.tables.at(JOIN_TOKENS).under(&self.txn, &[])?)
+        decode_all(self.store.tables.at(JOIN_TOKENS).scan_prefix(&self.txn, &[])?)
     }
 }

@@ -13,43 +13,43 @@ pub struct JoinToken {
     /// The public id of the token: eight characters of `a-z2-7`.
     pub id: [u8; 8],
     /// The public key that belongs to the token's secret.
-    pub key: [u8; 32],
+    pub public_key: [u8; 32],
     /// The role of a node that joins with the token.
     pub role: JoinRole,
-    /// The number of nodes that may join with the token; [`crate::JOIN_TOKEN_USES_ANY`]: any number.
+    /// The number of nodes that may join with the token; [`crate::JOIN_TOKEN_USES_UNLIMITED`]: any number.
     pub uses_max: u32,
     /// The time at which the token was created.
     pub created_ms: u64,
     /// The time from which no node can join with the token; [`crate::JOIN_TOKEN_UNTIL_REVOKED`]: there is none.
     pub expires_ms: u64,
     /// The client that created the token.
-    pub by: String,
+    pub created_by: String,
     /// The address of that client.
-    pub from: String,
+    pub client_address: String,
     /// The revocation; `None`: the token was not revoked.
-    pub revoked: Option<JoinTokenRevoked>,
+    pub revoked: Option<JoinTokenRevocation>,
     /// The nodes that have joined with the token, oldest first. Empty if the token is for any number.
     pub uses: Vec<JoinTokenUse>,
 }
 
 /// The revocation of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct JoinTokenRevoked {
+pub struct JoinTokenRevocation {
     /// The time of the revocation.
     pub at_ms: u64,
     /// The client that revoked the token.
-    pub by: String,
+    pub client: String,
 }
 
 /// A node that joined with a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinTokenUse {
     /// SHA-256 of its public key (SPKI).
-    pub spki: [u8; 32],
+    pub spki_hash: [u8; 32],
     /// The name of the node.
     pub name: String,
     /// The address of the node.
-    pub from: String,
+    pub node_address: String,
     /// The time at which the node joined.
     pub at_ms: u64,
 }
@@ -62,7 +62,7 @@ impl JoinToken {
 
     /// Returns the role in which a node may join, or the reason for the refusal. `has_joined`: the node joined before, and repeats its
     /// request because it missed the response. It can do this only until the token expires.
-    pub fn check(&self, now_ms: u64, has_joined: bool) -> Result<JoinRole, JoinTokenRefusal> {
+    pub fn authorize_join(&self, now_ms: u64, has_joined: bool) -> Result<JoinRole, JoinTokenRefusal> {
         if self.revoked.is_some() {
             return Err(JoinTokenRefusal::Revoked);
         }
@@ -86,7 +86,7 @@ impl JoinToken {
     }
 
     pub(super) fn was_used_by(&self, spki: &[u8; 32]) -> bool {
-        self.uses.iter().any(|u| u.spki == *spki)
+        self.uses.iter().any(|u| u.spki_hash == *spki)
     }
 
     /// Whether no new node can join with the token at this time or later.
@@ -99,9 +99,9 @@ impl JoinToken {
     }
 }
 
-fields!(JoinToken { key, role, uses_max, created_ms, expires_ms, by, from, revoked, uses; id });
-fields!(JoinTokenRevoked { at_ms, by });
-fields!(JoinTokenUse { spki, name, from, at_ms });
+fields!(JoinToken { public_key, role, uses_max, created_ms, expires_ms, created_by, client_address, revoked, uses; id });
+fields!(JoinTokenRevocation { at_ms, client });
+fields!(JoinTokenUse { spki_hash, name, node_address, at_ms });
 
 /// Decodes a token. Its key is the id.
 pub(crate) fn decode(key: &[u8], record: &[u8]) -> Result<JoinToken, DecodeError> {

@@ -1,7 +1,7 @@
 //! Many writes of keys in one command.
 
 use super::dry_run::DryRun;
-use super::write::{Effect, KvWrite, write, write_refusal};
+use super::write::{KvWrite, WriteEffect, invalid_write_reason, write};
 use crate::fields::fields;
 use crate::proposal::LogCommand;
 use crate::version::VERSION_MIN;
@@ -23,7 +23,7 @@ pub struct KvBatchOutcome {
     /// Whether the batch was applied. It is false only if the batch was atomic and undone.
     pub applied: bool,
     /// For each write, whether its condition held.
-    pub results: Vec<bool>,
+    pub conditions_held: Vec<bool>,
 }
 
 fields!(KvBatch<'a> { atomic, ops });
@@ -43,7 +43,7 @@ impl Proposal for KvBatch<'_> {
 
     fn outcome(reply: Outcome) -> Result<KvBatchOutcome, NotApplied> {
         match reply {
-            Outcome::Batch { applied, results } => Ok(KvBatchOutcome { applied, results }),
+            Outcome::Batch { applied, results: conditions_held } => Ok(KvBatchOutcome { applied, conditions_held }),
             other => Err(other.into()),
         }
     }
@@ -51,18 +51,18 @@ impl Proposal for KvBatch<'_> {
 
 impl<'a> LogCommand<'a> for KvBatch<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        if let Some(why) = self.ops.iter().find_map(write_refusal) {
+        if let Some(why) = self.ops.iter().find_map(invalid_write_reason) {
             return Ok(Outcome::Refused(why));
         }
         if self.atomic {
-            let relevant = self.ops.iter().filter_map(KvWrite::condition);
+            let relevant = self.ops.iter().filter_map(KvWrite::condition_key);
             let mut run = DryRun::new(w.tables, &w.txn, index, relevant);
-            let results = self.ops.iter().map(|op| run.write(op)).collect::<Result<Vec<_>, StateError>>()?;
+            let results = self.ops.iter().map(|op| run.simulate_write(op)).collect::<Result<Vec<_>, StateError>>()?;
             if results.contains(&false) {
                 return Ok(Outcome::Batch { applied: false, results });
             }
         }
-        let held = |op| Ok(write(w, index, op)? != Effect::Stale);
+        let held = |op| Ok(write(w, index, op)? != WriteEffect::ConditionFailed);
         let results = self.ops.iter().map(held).collect::<Result<Vec<_>, StateError>>()?;
         Ok(Outcome::Batch { applied: true, results })
     }

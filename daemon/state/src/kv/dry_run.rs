@@ -4,15 +4,15 @@
 //! depends on, so a transaction that fails has written nothing. The alternative, writing first and undoing on failure, would need
 //! memory for every value that the transaction overwrites or deletes, and a deleted tree may contain millions of keys.
 
-use super::record::{Head, get};
-use super::write::{KvWrite, Set, head_after};
+use super::record::{EntryHead, get};
+use super::write::{EntryContent, KvWrite, head_after_write};
 use crate::schema::Tables;
 use crate::{Index, StateError};
 use heed::RoTxn;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The head of an entry, and its value.
-type HeadAndValue<'t> = (Head, &'t [u8]);
+type HeadAndValue<'t> = (EntryHead, &'t [u8]);
 
 /// The state after the previous operations of the transaction.
 pub(crate) struct DryRun<'t> {
@@ -20,9 +20,9 @@ pub(crate) struct DryRun<'t> {
     txn: &'t RoTxn<'t>,
     index: Index,
     /// The keys that a condition depends on. Effects on other keys are not recorded.
-    relevant: BTreeSet<&'t [u8]>,
-    /// The keys of `relevant` that an operation has written, or deleted (`None`).
-    changed: BTreeMap<&'t [u8], Option<HeadAndValue<'t>>>,
+    condition_keys: BTreeSet<&'t [u8]>,
+    /// The keys of `condition_keys` that an operation has written, or deleted (`None`).
+    simulated_entries: BTreeMap<&'t [u8], Option<HeadAndValue<'t>>>,
 }
 
 impl<'t> DryRun<'t> {
@@ -33,7 +33,7 @@ impl<'t> DryRun<'t> {
         index: Index,
         relevant: impl Iterator<Item = &'t [u8]>,
     ) -> DryRun<'t> {
-        DryRun { tables, txn, index, relevant: relevant.collect(), changed: BTreeMap::new() }
+        DryRun { tables, txn, index, condition_keys: relevant.collect(), simulated_entries: BTreeMap::new() }
     }
 
     /// Returns the state before the first operation.
@@ -43,14 +43,14 @@ impl<'t> DryRun<'t> {
 
     /// Returns the entry that the next operation would find under a relevant key.
     pub(crate) fn find(&self, key: &[u8]) -> Result<Option<HeadAndValue<'t>>, StateError> {
-        match self.changed.get(key) {
+        match self.simulated_entries.get(key) {
             Some(changed) => Ok(*changed),
             None => get(&self.tables, self.txn, key),
         }
     }
 
     /// Whether the condition of the write holds. If so, later operations see the effect of the write.
-    pub(crate) fn write(&mut self, write: &KvWrite<'t>) -> Result<bool, StateError> {
+    pub(crate) fn simulate_write(&mut self, write: &KvWrite<'t>) -> Result<bool, StateError> {
         if let KvWrite::Cas { key, index, .. } | KvWrite::DeleteCas { key, index } = *write {
             let found = self.find(key)?.map(|(head, _)| head.modify_index);
             let holds = match write {
@@ -63,22 +63,24 @@ impl<'t> DryRun<'t> {
         }
         match *write {
             KvWrite::Set { key, value, flags } | KvWrite::Cas { key, value, flags, .. } => {
-                if self.relevant.contains(key) {
+                if self.condition_keys.contains(key) {
                     let after = match self.find(key)? {
                         Some((head, old)) if head.flags == flags && old == value => head,
-                        old => head_after(old.map(|(head, _)| head), &Set { key, value, flags }, self.index),
+                        old => {
+                            head_after_write(old.map(|(head, _)| head), &EntryContent { key, value, flags }, self.index)
+                        }
                     };
-                    self.changed.insert(key, Some((after, value)));
+                    self.simulated_entries.insert(key, Some((after, value)));
                 }
             }
             KvWrite::Delete { key } | KvWrite::DeleteCas { key, .. } => {
-                if self.relevant.contains(key) {
-                    self.changed.insert(key, None);
+                if self.condition_keys.contains(key) {
+                    self.simulated_entries.insert(key, None);
                 }
             }
             KvWrite::DeleteTree { prefix } => {
-                let deleted = self.relevant.range(prefix..).take_while(|key| key.starts_with(prefix));
-                self.changed.extend(deleted.map(|key| (*key, None)));
+                let deleted = self.condition_keys.range(prefix..).take_while(|key| key.starts_with(prefix));
+                self.simulated_entries.extend(deleted.map(|key| (*key, None)));
             }
         }
         Ok(true)

@@ -1,12 +1,12 @@
 //! Lists of entries and keys. A small list is read at once, and a large one in pieces.
 //!
 //! The index of a list is that of its newest entry or tombstone, so all of them have to be read. A reader that cannot afford this at
-//! once reads the index in steps ([`ListIndex`]), and the entries in pieces, each after the last entry it has ([`View::kv_after`]).
+//! once reads the index in steps ([`ListIndexScan`]), and the entries in pieces, each after the last entry it has ([`View::kv_after`]).
 
-use super::record::{Entry, entry, list_index, under};
+use super::record::{Entry, decode_entry, entries_under, list_index};
 use super::tombstone;
 use crate::schema::KV;
-use crate::table::{Table, after_prefix};
+use crate::table::{Table, prefix_upper_bound};
 use crate::{Index, StateError, View};
 use std::ops::{Bound, ControlFlow};
 
@@ -21,10 +21,10 @@ pub struct ListLimit {
 
 impl ListLimit {
     /// No limit.
-    pub const NONE: ListLimit = ListLimit { records: usize::MAX, bytes: usize::MAX };
+    pub const UNLIMITED: ListLimit = ListLimit { records: usize::MAX, bytes: usize::MAX };
 
     /// Counts one record; `None`: the limit is exceeded.
-    fn count(&mut self, bytes: usize) -> Option<()> {
+    fn consume_record(&mut self, bytes: usize) -> Option<()> {
         self.records = self.records.checked_sub(1)?;
         self.bytes = self.bytes.checked_sub(bytes)?;
         Some(())
@@ -40,7 +40,7 @@ pub struct EntryList<'v> {
 }
 
 /// The keys under a prefix.
-pub struct Keys<'v> {
+pub struct KeyList<'v> {
     /// The keys in key order, cut after the separator, without duplicates.
     pub keys: Vec<&'v [u8]>,
     /// The index of this list.
@@ -49,16 +49,16 @@ pub struct Keys<'v> {
 
 /// The number of records with the same cut key that are skipped one by one before the next different key is looked up. Skipping a record
 /// costs a tenth of a lookup.
-const REPEATS_READ_MAX: usize = 16;
+const DUPLICATES_BEFORE_SEEK: usize = 16;
 
 impl View {
     /// Returns the entries under a prefix; `None`: they exceed the limit.
     pub fn kv_list(&self, prefix: &[u8], mut limit: ListLimit) -> Result<Option<EntryList<'_>>, StateError> {
         let mut entries = Vec::new();
         let mut newest = None;
-        for entry in under(&self.store.tables, &self.txn, prefix)? {
+        for entry in entries_under(&self.store.tables, &self.txn, prefix)? {
             let entry = entry?;
-            if limit.count(entry.key.len() + entry.value.len()).is_none() {
+            if limit.consume_record(entry.key.len() + entry.value.len()).is_none() {
                 return Ok(None);
             }
             newest = newest.max(Some(entry.modify_index.get()));
@@ -74,12 +74,12 @@ impl View {
         prefix: &[u8],
         separator: &[u8],
         mut limit: ListLimit,
-    ) -> Result<Option<Keys<'_>>, StateError> {
+    ) -> Result<Option<KeyList<'_>>, StateError> {
         let mut keys: Vec<&[u8]> = Vec::new();
         let mut newest = None;
         if prefix.is_empty() {
             // The index is that of the table, so keys that are cut to the same key need not be read.
-            let walked = self.kv_keys_after(prefix, separator, None, |key| match limit.count(key.len()) {
+            let walked = self.kv_keys_after(prefix, separator, None, |key| match limit.consume_record(key.len()) {
                 Some(()) => {
                     keys.push(key);
                     ControlFlow::Continue(())
@@ -90,19 +90,19 @@ impl View {
                 return Ok(None);
             }
         } else {
-            for entry in under(&self.store.tables, &self.txn, prefix)? {
+            for entry in entries_under(&self.store.tables, &self.txn, prefix)? {
                 let entry = entry?;
-                if limit.count(entry.key.len()).is_none() {
+                if limit.consume_record(entry.key.len()).is_none() {
                     return Ok(None);
                 }
                 newest = newest.max(Some(entry.modify_index.get()));
-                let key = cut(entry.key, prefix.len(), separator);
+                let key = cut_after_separator(entry.key, prefix.len(), separator);
                 if keys.last() != Some(&key) {
                     keys.push(key);
                 }
             }
         }
-        Ok(self.index_with_tombstones(prefix, newest, limit)?.map(|index| Keys { keys, index }))
+        Ok(self.index_with_tombstones(prefix, newest, limit)?.map(|index| KeyList { keys, index }))
     }
 
     /// Returns the index of a list whose newest entry is already known.
@@ -114,9 +114,9 @@ impl View {
     ) -> Result<Option<Index>, StateError> {
         let (tables, txn) = (&self.store.tables, &self.txn);
         if !prefix.is_empty() {
-            for deletion in tombstone::under(tables, txn, prefix, None)? {
+            for deletion in tombstone::list_under_prefix(tables, txn, prefix, None)? {
                 let (_, index) = deletion?;
-                if limit.count(0).is_none() {
+                if limit.consume_record(0).is_none() {
                     return Ok(None);
                 }
                 newest = newest.max(Some(index));
@@ -131,8 +131,8 @@ impl View {
         prefix: &'p [u8],
         after: Option<&[u8]>,
     ) -> Result<impl Iterator<Item = Result<Entry<'v>, StateError>> + use<'v, 'p>, StateError> {
-        let records = self.store.tables.at(KV).under_after(&self.txn, prefix, after)?;
-        Ok(records.map(|record| record.and_then(|(key, value)| entry(key, value))))
+        let records = self.store.tables.at(KV).scan_prefix_after(&self.txn, prefix, after)?;
+        Ok(records.map(|record| record.and_then(|(key, value)| decode_entry(key, value))))
     }
 
     /// Calls `each` for the keys under a prefix until it breaks. The keys are cut as in [`View::kv_keys`], and records with the same cut
@@ -153,8 +153,8 @@ impl View {
         let mut last: Option<&[u8]> = None;
         while let Some(start) = from.take() {
             let mut repeats = 0;
-            for record in table.under_from(&self.txn, prefix, start.as_ref().map(Vec::as_slice))? {
-                let key = cut(record?.0, prefix.len(), separator);
+            for record in table.scan_prefix_from(&self.txn, prefix, start.as_ref().map(Vec::as_slice))? {
+                let key = cut_after_separator(record?.0, prefix.len(), separator);
                 if last != Some(key) {
                     last = Some(key);
                     repeats = 0;
@@ -164,7 +164,7 @@ impl View {
                     continue;
                 }
                 repeats += 1;
-                if repeats == REPEATS_READ_MAX {
+                if repeats == DUPLICATES_BEFORE_SEEK {
                     from = next_distinct_bound(key, prefix.len(), separator);
                     break;
                 }
@@ -176,38 +176,38 @@ impl View {
 
 /// Determines the index of a list in steps. All steps must use the same [`View`].
 #[derive(Debug)]
-pub struct ListIndex {
+pub struct ListIndexScan {
     prefix: Box<[u8]>,
-    stage: Stage,
-    newest: Option<u64>,
-    entries: usize,
+    stage: ScanStage,
+    newest_index: Option<u64>,
+    entry_count: usize,
 }
 
 /// The part that is read next: the records after this key.
 #[derive(Debug)]
-enum Stage {
+enum ScanStage {
     Entries(Option<Vec<u8>>),
     Tombstones(Option<Vec<u8>>),
 }
 
-impl ListIndex {
+impl ListIndexScan {
     /// Begins with the list under this prefix.
-    pub fn of(prefix: &[u8]) -> ListIndex {
-        ListIndex { prefix: prefix.into(), stage: Stage::Entries(None), newest: None, entries: 0 }
+    pub fn for_prefix(prefix: &[u8]) -> ListIndexScan {
+        ListIndexScan { prefix: prefix.into(), stage: ScanStage::Entries(None), newest_index: None, entry_count: 0 }
     }
 
     /// Reads up to `records_max` more records. Returns the index when all records are read.
     pub fn step(&mut self, view: &View, records_max: usize) -> Result<Option<Index>, StateError> {
         let (tables, txn) = (&view.store.tables, &view.txn);
         let mut left = records_max;
-        if let Stage::Entries(after) = &mut self.stage {
+        if let ScanStage::Entries(after) = &mut self.stage {
             // The list of all keys has the index of the table. One entry is read only to find out whether the list is empty.
             let read_max = if self.prefix.is_empty() { 1 } else { left };
             let mut last = None;
             for entry in view.kv_after(&self.prefix, after.as_deref())?.take(read_max) {
                 let entry = entry?;
-                self.newest = self.newest.max(Some(entry.modify_index.get()));
-                self.entries += 1;
+                self.newest_index = self.newest_index.max(Some(entry.modify_index.get()));
+                self.entry_count += 1;
                 left -= 1;
                 last = Some(entry.key);
             }
@@ -215,15 +215,15 @@ impl ListIndex {
                 *after = last.map(<[u8]>::to_vec);
                 return Ok(None);
             }
-            self.stage = Stage::Tombstones(None);
+            self.stage = ScanStage::Tombstones(None);
         }
-        if let Stage::Tombstones(after) = &mut self.stage
+        if let ScanStage::Tombstones(after) = &mut self.stage
             && !self.prefix.is_empty()
         {
             let mut last = None;
-            for deletion in tombstone::under(tables, txn, &self.prefix, after.as_deref())?.take(left) {
+            for deletion in tombstone::list_under_prefix(tables, txn, &self.prefix, after.as_deref())?.take(left) {
                 let (key, index) = deletion?;
-                self.newest = self.newest.max(Some(index));
+                self.newest_index = self.newest_index.max(Some(index));
                 left -= 1;
                 last = Some(key);
             }
@@ -232,17 +232,17 @@ impl ListIndex {
                 return Ok(None);
             }
         }
-        list_index(tables, txn, &self.prefix, self.newest).map(Some)
+        list_index(tables, txn, &self.prefix, self.newest_index).map(Some)
     }
 
     /// Whether no entry was found.
     pub fn is_empty(&self) -> bool {
-        self.entries == 0
+        self.entry_count == 0
     }
 }
 
 /// Returns `key` up to and including the first separator after its first `from` bytes.
-fn cut<'k>(key: &'k [u8], from: usize, separator: &[u8]) -> &'k [u8] {
+fn cut_after_separator<'k>(key: &'k [u8], from: usize, separator: &[u8]) -> &'k [u8] {
     separator_end(key, from, separator).map_or(key, |end| &key[..end])
 }
 
@@ -257,22 +257,22 @@ fn separator_end(key: &[u8], from: usize, separator: &[u8]) -> Option<usize> {
 /// Returns the position of the first key that is not cut to `key`; `None`: there is none.
 fn next_distinct_bound(key: &[u8], from: usize, separator: &[u8]) -> Option<Bound<Vec<u8>>> {
     match separator_end(key, from, separator) {
-        Some(_) => after_prefix(key).map(Bound::Included),
+        Some(_) => prefix_upper_bound(key).map(Bound::Included),
         None => Some(Bound::Excluded(key.to_vec())),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::cut;
+    use super::cut_after_separator;
 
     #[test]
     fn a_key_is_cut_after_the_first_separator_behind_the_prefix() {
-        assert_eq!(cut(b"a/b/c", 0, b"/"), b"a/");
-        assert_eq!(cut(b"a/b/c", 2, b"/"), b"a/b/");
-        assert_eq!(cut(b"a/b/c", 4, b"/"), b"a/b/c");
-        assert_eq!(cut(b"a--b", 0, b"--"), b"a--");
-        assert_eq!(cut(b"a/b", 0, b""), b"a/b");
-        assert_eq!(cut(b"a", 1, b"/"), b"a");
+        assert_eq!(cut_after_separator(b"a/b/c", 0, b"/"), b"a/");
+        assert_eq!(cut_after_separator(b"a/b/c", 2, b"/"), b"a/b/");
+        assert_eq!(cut_after_separator(b"a/b/c", 4, b"/"), b"a/b/c");
+        assert_eq!(cut_after_separator(b"a--b", 0, b"--"), b"a--");
+        assert_eq!(cut_after_separator(b"a/b", 0, b""), b"a/b");
+        assert_eq!(cut_after_separator(b"a", 1, b"/"), b"a");
     }
 }

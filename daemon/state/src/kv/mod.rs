@@ -11,11 +11,11 @@ mod write;
 
 pub use batch::{KvBatch, KvBatchOutcome};
 pub use history::{ChangeKind, EXCLUSIONS_MAX, ForgetHistory, KeyChange, OldValue, WriteInfo};
-pub use list::{EntryList, Keys, ListIndex, ListLimit};
+pub use list::{EntryList, KeyList, ListIndexScan, ListLimit};
 pub use record::Entry;
-pub use sweep::{Part, STEP_KEYS_MAX};
+pub use sweep::{DeletionTarget, STEP_KEYS_MAX};
 pub use write::KvWrite;
 
 pub(crate) use dry_run::DryRun;
-pub(crate) use record::{Head, decode, get, refusal, under};
-pub(crate) use write::{Effect, put, write, write_refusal};
+pub(crate) use record::{EntryHead, decode, entries_under, get, invalid_key_reason};
+pub(crate) use write::{WriteEffect, invalid_write_reason, put_with_lock_change, write};

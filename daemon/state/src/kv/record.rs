@@ -27,14 +27,14 @@ pub struct Entry<'v> {
 
 const RECORD_VERSION: u8 = 1;
 /// The version of a record with a stamp between head and value. It is written since cluster version 4.
-const STAMPED_VERSION: u8 = 2;
+const STAMPED_RECORD_VERSION: u8 = 2;
 /// The size of the version, four u64 and the session flag.
 const HEAD_BYTES: usize = 34;
 const SESSION_BYTES: usize = 16;
 
 /// All fields of an entry except its key and value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Head {
+pub(crate) struct EntryHead {
     pub(crate) flags: u64,
     pub(crate) create_index: u64,
     pub(crate) modify_index: u64,
@@ -42,14 +42,14 @@ pub(crate) struct Head {
     pub(crate) session: Option<[u8; SESSION_BYTES]>,
 }
 
-impl Head {
+impl EntryHead {
     /// Returns the head of an entry that is created at `index`.
-    pub(crate) fn new(index: Index, flags: u64) -> Head {
-        Head { flags, create_index: index.get(), modify_index: index.get(), lock_index: 0, session: None }
+    pub(crate) fn new(index: Index, flags: u64) -> EntryHead {
+        EntryHead { flags, create_index: index.get(), modify_index: index.get(), lock_index: 0, session: None }
     }
 
     /// Decodes a record, and returns its head and its value.
-    pub(crate) fn decode(record: &[u8]) -> Result<(Head, &[u8]), DecodeError> {
+    pub(crate) fn decode(record: &[u8]) -> Result<(EntryHead, &[u8]), DecodeError> {
         let RecordParts { head, value, .. } = RecordParts::decode(record)?;
         Ok((head, value))
     }
@@ -57,7 +57,7 @@ impl Head {
     /// Encodes the head, which precedes the stamp and the value. Without a stamp, every binary can read the record.
     pub(crate) fn encode(&self, stamp: &[u8]) -> EncodedHead {
         let mut bytes = [0; HEAD_BYTES + SESSION_BYTES];
-        bytes[0] = if stamp.is_empty() { RECORD_VERSION } else { STAMPED_VERSION };
+        bytes[0] = if stamp.is_empty() { RECORD_VERSION } else { STAMPED_RECORD_VERSION };
         bytes[1..9].copy_from_slice(&self.flags.to_le_bytes());
         bytes[9..17].copy_from_slice(&self.create_index.to_le_bytes());
         bytes[17..25].copy_from_slice(&self.modify_index.to_le_bytes());
@@ -76,7 +76,7 @@ impl Head {
 pub(crate) struct RecordParts<'t> {
     /// The whole record.
     pub(crate) record: &'t [u8],
-    pub(crate) head: Head,
+    pub(crate) head: EntryHead,
     /// The encoded stamp of the value with its length, see [`super::history`]; empty if the value was written before cluster version 4.
     pub(crate) stamp: &'t [u8],
     pub(crate) value: &'t [u8],
@@ -86,10 +86,10 @@ impl<'t> RecordParts<'t> {
     pub(crate) fn decode(record: &'t [u8]) -> Result<RecordParts<'t>, DecodeError> {
         let mut from = Reader::new(record);
         let version = from.u8("kv record version")?;
-        if ![RECORD_VERSION, STAMPED_VERSION].contains(&version) {
-            return Err(DecodeError::unknown("kv record version", version, STAMPED_VERSION));
+        if ![RECORD_VERSION, STAMPED_RECORD_VERSION].contains(&version) {
+            return Err(DecodeError::unknown("kv record version", version, STAMPED_RECORD_VERSION));
         }
-        let head = Head {
+        let head = EntryHead {
             flags: u64::from_le_bytes(from.array("flags")?),
             create_index: u64::from_le_bytes(from.array("create index")?),
             modify_index: u64::from_le_bytes(from.array("modify index")?),
@@ -97,7 +97,7 @@ impl<'t> RecordParts<'t> {
             session: if from.bool("session flag")? { Some(from.array("session")?) } else { None },
         };
         let stamp_and_value = from.rest();
-        if version == STAMPED_VERSION {
+        if version == STAMPED_RECORD_VERSION {
             from.bytes("stamp")?;
         }
         let value = from.rest();
@@ -118,11 +118,11 @@ impl EncodedHead {
     }
 }
 
-pub(crate) fn decode(record: &[u8]) -> Result<(Head, &[u8]), StateError> {
-    Head::decode(record).map_err(|e| KV.damaged(e))
+pub(crate) fn decode(record: &[u8]) -> Result<(EntryHead, &[u8]), StateError> {
+    EntryHead::decode(record).map_err(|e| KV.damaged(e))
 }
 
-pub(crate) fn entry<'t>(key: &'t [u8], record: &'t [u8]) -> Result<Entry<'t>, StateError> {
+pub(crate) fn decode_entry<'t>(key: &'t [u8], record: &'t [u8]) -> Result<Entry<'t>, StateError> {
     let (head, value) = decode(record)?;
     Ok(Entry {
         key,
@@ -136,22 +136,26 @@ pub(crate) fn entry<'t>(key: &'t [u8], record: &'t [u8]) -> Result<Entry<'t>, St
 }
 
 /// Returns the head and the value of `key`.
-pub(crate) fn get<'t>(tables: &Tables, txn: &'t RoTxn<'_>, key: &[u8]) -> Result<Option<(Head, &'t [u8])>, StateError> {
+pub(crate) fn get<'t>(
+    tables: &Tables,
+    txn: &'t RoTxn<'_>,
+    key: &[u8],
+) -> Result<Option<(EntryHead, &'t [u8])>, StateError> {
     tables.at(KV).get(txn, key)?.map(decode).transpose()
 }
 
 /// Returns every entry under `prefix`, in key order.
-pub(crate) fn under<'t, 'p>(
+pub(crate) fn entries_under<'t, 'p>(
     tables: &Tables,
     txn: &'t RoTxn<'_>,
     prefix: &'p [u8],
 ) -> Result<impl Iterator<Item = Result<Entry<'t>, StateError>> + use<'t, 'p>, StateError> {
-    Ok(tables.at(KV).under(txn, prefix)?.map(|record| record.and_then(|(key, value)| entry(key, value))))
+    Ok(tables.at(KV).scan_prefix(txn, prefix)?.map(|record| record.and_then(|(key, value)| decode_entry(key, value))))
 }
 
 /// Returns the index of the newest write or deletion of any key.
 pub(crate) fn newest_kv_index(indexes: &TableIndexes) -> u64 {
-    indexes.of(KV).max(indexes.of(TOMBSTONES)).max(indexes.floor)
+    indexes.get(KV).max(indexes.get(TOMBSTONES)).max(indexes.reaped_tombstone_index)
 }
 
 /// Returns the index of a list under `prefix` whose newest entry or tombstone has the index `newest`. It never decreases: the floor stands
@@ -164,12 +168,12 @@ pub(crate) fn list_index(
 ) -> Result<Index, StateError> {
     let indexes = TableIndexes::load(tables, txn)?;
     let newest = newest.filter(|_| !prefix.is_empty());
-    Ok(Index::new(newest.map_or_else(|| newest_kv_index(&indexes), |n| n.max(indexes.floor)).max(1)))
+    Ok(Index::new(newest.map_or_else(|| newest_kv_index(&indexes), |n| n.max(indexes.reaped_tombstone_index)).max(1)))
 }
 
 /// Returns the reason why a key is invalid; `None`: it is valid. The HTTP API checks this first, but log entries are permanent, so the
 /// state machine must also refuse such a key.
-pub(crate) fn refusal(key: &[u8]) -> Option<String> {
+pub(crate) fn invalid_key_reason(key: &[u8]) -> Option<String> {
     match key.len() {
         0 => Some("Must provide key".to_owned()),
         1..=KEY_BYTES_MAX => None,
@@ -187,7 +191,7 @@ impl View {
     /// of the whole table; at least 1.
     pub fn kv_get(&self, key: &[u8]) -> Result<(Option<Entry<'_>>, Index), StateError> {
         if let Some((key, record)) = self.store.tables.at(KV).get_pair(&self.txn, key)? {
-            let entry = entry(key, record)?;
+            let entry = decode_entry(key, record)?;
             return Ok((Some(entry), entry.modify_index));
         }
         let table = newest_kv_index(&TableIndexes::load(&self.store.tables, &self.txn)?);
@@ -200,7 +204,7 @@ impl View {
         prefix: &[u8],
         mut each: impl FnMut(Entry<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        under(&self.store.tables, &self.txn, prefix)?.try_for_each(|entry| each(entry?))
+        entries_under(&self.store.tables, &self.txn, prefix)?.try_for_each(|entry| each(entry?))
     }
 }
 
@@ -211,10 +215,10 @@ mod tests {
     #[test]
     fn a_record_reads_as_it_was_written_with_and_without_a_session() {
         for session in [None, Some([7; SESSION_BYTES])] {
-            let head = Head { flags: u64::MAX, create_index: 3, modify_index: 9, lock_index: 2, session };
+            let head = EntryHead { flags: u64::MAX, create_index: 3, modify_index: 9, lock_index: 2, session };
             for stamp in [&b""[..], b"\x02st"] {
                 let record = [head.encode(stamp).bytes(), stamp, b"value"].concat();
-                assert_eq!(Head::decode(&record), Ok((head, &b"value"[..])));
+                assert_eq!(EntryHead::decode(&record), Ok((head, &b"value"[..])));
                 assert_eq!(RecordParts::decode(&record).unwrap().stamp, stamp);
             }
         }
@@ -222,16 +226,16 @@ mod tests {
 
     #[test]
     fn a_record_of_a_newer_version_is_refused() {
-        let mut record = Head::new(Index::new(1), 0).encode(b"").bytes().to_vec();
+        let mut record = EntryHead::new(Index::new(1), 0).encode(b"").bytes().to_vec();
         record[0] = 3;
-        let unknown = DecodeError::Unknown { what: "kv record version", found: 3, known: 2 };
-        assert_eq!(Head::decode(&record), Err(unknown));
+        let unknown = DecodeError::Unknown { what: "kv record version", found: 3, known_max: 2 };
+        assert_eq!(EntryHead::decode(&record), Err(unknown));
     }
 
     #[test]
     fn a_key_has_1_to_1024_bytes() {
-        assert!(refusal(b"").is_some());
-        assert!(refusal(&[b'k'; KEY_BYTES_MAX]).is_none());
-        assert!(refusal(&[b'k'; KEY_BYTES_MAX + 1]).is_some());
+        assert!(invalid_key_reason(b"").is_some());
+        assert!(invalid_key_reason(&[b'k'; KEY_BYTES_MAX]).is_none());
+        assert!(invalid_key_reason(&[b'k'; KEY_BYTES_MAX + 1]).is_some());
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The steps are commands that every version knows, so the log needs no new command, and all nodes apply the same deletions.
 
-use super::record::under;
+use super::record::entries_under;
 use super::write::KvWrite;
 use crate::{StateError, View};
 
@@ -14,19 +14,19 @@ const STEP_BYTES_MAX: usize = 256 << 10;
 
 /// A part of a tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Part {
+pub enum DeletionTarget {
     /// One key.
     Key(Vec<u8>),
     /// Everything under a prefix.
     Tree(Vec<u8>),
 }
 
-impl Part {
+impl DeletionTarget {
     /// Returns the write that deletes this part.
-    pub fn deletion(&self) -> KvWrite<'_> {
+    pub fn to_delete_write(&self) -> KvWrite<'_> {
         match self {
-            Part::Key(key) => KvWrite::Delete { key },
-            Part::Tree(prefix) => KvWrite::DeleteTree { prefix },
+            DeletionTarget::Key(key) => KvWrite::Delete { key },
+            DeletionTarget::Tree(prefix) => KvWrite::DeleteTree { prefix },
         }
     }
 }
@@ -34,19 +34,23 @@ impl Part {
 impl View {
     /// Returns the number of keys that start with `prefix`, counted up to `max`.
     pub fn kv_count(&self, prefix: &[u8], max: usize) -> Result<usize, StateError> {
-        let entries = under(&self.store.tables, &self.txn, prefix)?.take(max);
+        let entries = entries_under(&self.store.tables, &self.txn, prefix)?.take(max);
         entries.map(|entry| entry.map(|_| 1_usize)).sum()
     }
 
     /// Returns the parts to delete first from a tree with more than `keys_max` keys: its first `keys_max` keys, or fewer if their names are
     /// long. `None`: the tree is small enough to be deleted by one command.
-    pub fn first_part(&self, prefix: &[u8], keys_max: usize) -> Result<Option<Vec<Part>>, StateError> {
-        let entries = under(&self.store.tables, &self.txn, prefix)?.take(keys_max + 1);
+    pub fn first_deletion_step(
+        &self,
+        prefix: &[u8],
+        keys_max: usize,
+    ) -> Result<Option<Vec<DeletionTarget>>, StateError> {
+        let entries = entries_under(&self.store.tables, &self.txn, prefix)?.take(keys_max + 1);
         let mut keys = entries.map(|entry| entry.map(|entry| entry.key)).collect::<Result<Vec<_>, _>>()?;
         let Some(rest) = keys.pop().filter(|_| keys.len() == keys_max) else { return Ok(None) };
-        let (mut parts, mut bytes): (Vec<Part>, usize) = (Vec::new(), 0);
+        let (mut parts, mut bytes): (Vec<DeletionTarget>, usize) = (Vec::new(), 0);
         for key in keys {
-            if let Some(Part::Tree(tree)) = parts.last()
+            if let Some(DeletionTarget::Tree(tree)) = parts.last()
                 && key.starts_with(tree)
             {
                 continue;
@@ -54,9 +58,9 @@ impl View {
             // `key[..=shared]` ends with the first byte that differs from `rest`, so all keys that start with it are ordered before `rest`.
             let shared = key.iter().zip(rest).take_while(|(of_key, of_rest)| of_key == of_rest).count();
             let part = match key.get(..=shared) {
-                Some(tree) => Part::Tree(tree.to_vec()),
+                Some(tree) => DeletionTarget::Tree(tree.to_vec()),
                 // `rest` starts with `key`, so only the key itself can be deleted.
-                None => Part::Key(key.to_vec()),
+                None => DeletionTarget::Key(key.to_vec()),
             };
             bytes += key.len();
             parts.push(part);

@@ -14,24 +14,24 @@ use heed::RoTxn;
 const TOMBSTONES_MAX: u64 = 100_000;
 
 /// The number of tombstones that are collected at a time for removal, which limits the memory for a large tree.
-const REMOVAL_CHUNK: usize = 1_000;
+const REMOVALS_PER_CHUNK: usize = 1_000;
 
 /// Returns the deletions under `prefix` after a key, each with the deleted key or prefix and the index.
-pub(crate) fn under<'t, 'p>(
+pub(crate) fn list_under_prefix<'t, 'p>(
     tables: &Tables,
     txn: &'t RoTxn<'_>,
     prefix: &'p [u8],
     after: Option<&[u8]>,
 ) -> Result<impl Iterator<Item = Result<(&'t [u8], u64), StateError>> + use<'t, 'p>, StateError> {
-    let records = tables.at(TOMBSTONES).under_after(txn, prefix, after)?;
+    let records = tables.at(TOMBSTONES).scan_prefix_after(txn, prefix, after)?;
     Ok(records.map(|record| record.and_then(|(key, value)| Ok((key, decode(value)?)))))
 }
 
 /// Writes a tombstone for `key`, or for everything that starts with it. There is no earlier tombstone for it, because the key existed
-/// until now, or [`drop_under`] was called before.
+/// until now, or [`remove_under_prefix`] was called before.
 pub(crate) fn insert(w: &mut Writes<'_>, index: Index, key: &[u8]) -> Result<(), StateError> {
     w.indexes.set(TOMBSTONES, index.get());
-    let order = order_key(index.get(), key);
+    let order = index_ordered_key(index.get(), key);
     w.put(TOMBSTONES, key, &[&index.get().to_be_bytes()])?;
     w.put(TOMBSTONES_BY_INDEX, &order, &[])?;
     w.tombstone_count += 1;
@@ -39,14 +39,14 @@ pub(crate) fn insert(w: &mut Writes<'_>, index: Index, key: &[u8]) -> Result<(),
 }
 
 /// Removes the tombstone of a key that exists again.
-pub(crate) fn drop_for(w: &mut Writes<'_>, key: &[u8]) -> Result<(), StateError> {
+pub(crate) fn remove_for_key(w: &mut Writes<'_>, key: &[u8]) -> Result<(), StateError> {
     if w.tombstone_count == 0 {
         return Ok(());
     }
     let Some(value) = w.tables.at(TOMBSTONES).get(&w.txn, key)? else {
         return Ok(());
     };
-    let order = order_key(decode(value)?, key);
+    let order = index_ordered_key(decode(value)?, key);
     w.delete(TOMBSTONES, key)?;
     w.delete(TOMBSTONES_BY_INDEX, &order)?;
     w.tombstone_count -= 1;
@@ -54,14 +54,14 @@ pub(crate) fn drop_for(w: &mut Writes<'_>, key: &[u8]) -> Result<(), StateError>
 }
 
 /// Removes every tombstone under a tree that is deleted as a whole. Otherwise the newest tombstone in a list could be an older one.
-pub(crate) fn drop_under(w: &mut Writes<'_>, prefix: &[u8]) -> Result<(), StateError> {
+pub(crate) fn remove_under_prefix(w: &mut Writes<'_>, prefix: &[u8]) -> Result<(), StateError> {
     while w.tombstone_count > 0 {
-        let next = w.tables.at(TOMBSTONES).under(&w.txn, prefix)?.take(REMOVAL_CHUNK);
+        let next = w.tables.at(TOMBSTONES).scan_prefix(&w.txn, prefix)?.take(REMOVALS_PER_CHUNK);
         let keys = next.map(|record| record.map(|(key, _)| key.to_vec())).collect::<Result<Vec<_>, _>>()?;
         if keys.is_empty() {
             break;
         }
-        keys.iter().try_for_each(|key| drop_for(w, key))?;
+        keys.iter().try_for_each(|key| remove_for_key(w, key))?;
     }
     Ok(())
 }
@@ -75,7 +75,7 @@ pub(crate) fn reap(w: &mut Writes<'_>) -> Result<(), StateError> {
         let order = order.to_vec();
         let mut from = Reader::new(&order);
         let index = from.array("deletion index").map_err(|e| TOMBSTONES_BY_INDEX.damaged(e))?;
-        w.indexes.floor = w.indexes.floor.max(u64::from_be_bytes(index));
+        w.indexes.reaped_tombstone_index = w.indexes.reaped_tombstone_index.max(u64::from_be_bytes(index));
         w.tables.at(TOMBSTONES).delete(&mut w.txn, from.rest())?;
         w.tables.at(TOMBSTONES_BY_INDEX).delete(&mut w.txn, &order)?;
         w.tombstone_count -= 1;
@@ -91,7 +91,7 @@ pub(crate) fn clear(w: &mut Writes<'_>) -> Result<(), StateError> {
     Ok(())
 }
 
-fn order_key(index: u64, key: &[u8]) -> Vec<u8> {
+fn index_ordered_key(index: u64, key: &[u8]) -> Vec<u8> {
     [&index.to_be_bytes(), key].concat()
 }
 

@@ -1,11 +1,11 @@
 //! The write of a key: five kinds, alone or as part of a transaction or a batch.
 
 use super::history::{self, ChangeKind};
-use super::record::{Head, RecordParts, refusal};
+use super::record::{EntryHead, RecordParts, invalid_key_reason};
 use super::tombstone;
 use crate::checksum::Checksum;
 use crate::fields::variants;
-use crate::proposal::{ChangedRows, Extent, LogCommand, written};
+use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_written};
 use crate::schema::{KEYS_BY_SESSION, KV, TOMBSTONES};
 use crate::version::VERSION_MIN;
 use crate::writes::Writes;
@@ -45,7 +45,7 @@ impl<'a> KvWrite<'a> {
     }
 
     /// Returns the key that the success of the write depends on.
-    pub(crate) fn condition(&self) -> Option<&'a [u8]> {
+    pub(crate) fn condition_key(&self) -> Option<&'a [u8]> {
         match *self {
             KvWrite::Cas { key, .. } | KvWrite::DeleteCas { key, .. } => Some(key),
             KvWrite::Set { .. } | KvWrite::Delete { .. } | KvWrite::DeleteTree { .. } => None,
@@ -72,7 +72,7 @@ impl Proposal for KvWrite<'_> {
     const SINCE: u32 = VERSION_MIN;
     const GROUPABLE: bool = true;
 
-    fn label_position(&self) -> usize {
+    fn metric_label_position(&self) -> usize {
         match self {
             KvWrite::Set { .. } => 0,
             KvWrite::Cas { .. } => 1,
@@ -83,52 +83,54 @@ impl Proposal for KvWrite<'_> {
     }
 
     fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
-        written(reply)
+        expect_written(reply)
     }
 }
 
 impl<'a> LogCommand<'a> for KvWrite<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        let why = match (write_refusal(self), *self) {
-            (None, KvWrite::DeleteTree { prefix }) => history::refusal(w, prefix, true)?,
-            (None, write) => history::refusal(w, write.key().unwrap_or_default(), false)?,
+        let why = match (invalid_write_reason(self), *self) {
+            (None, KvWrite::DeleteTree { prefix }) => history::retention_refusal(w, prefix, true)?,
+            (None, write) => history::retention_refusal(w, write.key().unwrap_or_default(), false)?,
             (why, _) => why,
         };
         match why {
             Some(why) => Ok(Outcome::Refused(why)),
-            None => Ok(Outcome::Written(write(w, index, self)? != Effect::Stale)),
+            None => Ok(Outcome::Written(write(w, index, self)? != WriteEffect::ConditionFailed)),
         }
     }
 
     fn changed_rows(&self) -> Option<ChangedRows<'a>> {
         Some(match self.key() {
-            Some(key) => ChangedRows::Known(Extent::Row, vec![(KV, key.into())]),
+            Some(key) => ChangedRows::Known(ChangeScope::SingleRow, vec![(KV, key.into())]),
             None => ChangedRows::Unknown,
         })
     }
 }
 
 /// Returns the reason why a write is invalid; `None`: it is valid. A prefix may be empty, and a prefix that is too long matches no key.
-pub(crate) fn write_refusal(write: &KvWrite<'_>) -> Option<String> {
-    write.key().and_then(refusal)
+pub(crate) fn invalid_write_reason(write: &KvWrite<'_>) -> Option<String> {
+    write.key().and_then(invalid_key_reason)
 }
 
 /// The effect of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub(crate) enum WriteEffect {
     /// The entry exists, with this head.
-    Entry(Head),
+    Stored(EntryHead),
     /// The entry was deleted, or did not exist.
-    Gone,
+    DeletedOrAbsent,
     /// The condition did not hold.
-    Stale,
+    ConditionFailed,
 }
 
 /// Applies one write.
-pub(crate) fn write(w: &mut Writes<'_>, index: Index, write: &KvWrite<'_>) -> Result<Effect, StateError> {
+pub(crate) fn write(w: &mut Writes<'_>, index: Index, write: &KvWrite<'_>) -> Result<WriteEffect, StateError> {
     match *write {
-        KvWrite::Set { key, value, flags } => set(w, index, Set { key, value, flags }, None),
-        KvWrite::Cas { key, value, flags, index: expected } => set(w, index, Set { key, value, flags }, Some(expected)),
+        KvWrite::Set { key, value, flags } => set(w, index, EntryContent { key, value, flags }, None),
+        KvWrite::Cas { key, value, flags, index: expected } => {
+            set(w, index, EntryContent { key, value, flags }, Some(expected))
+        }
         KvWrite::Delete { key } => delete(w, index, key, None),
         KvWrite::DeleteCas { key, index: expected } => delete(w, index, key, Some(expected)),
         KvWrite::DeleteTree { prefix } => delete_tree(w, index, prefix),
@@ -136,7 +138,7 @@ pub(crate) fn write(w: &mut Writes<'_>, index: Index, write: &KvWrite<'_>) -> Re
 }
 
 /// The content that a write gives an entry.
-pub(crate) struct Set<'a> {
+pub(crate) struct EntryContent<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) value: &'a [u8],
     pub(crate) flags: u64,
@@ -144,64 +146,75 @@ pub(crate) struct Set<'a> {
 
 /// Returns the head of an entry after a write that changes it. The session and the lock index stay the same, because a fencing token must
 /// never decrease. (Consul resets it.)
-pub(crate) fn head_after(old: Option<Head>, set: &Set<'_>, index: Index) -> Head {
+pub(crate) fn head_after_write(old: Option<EntryHead>, set: &EntryContent<'_>, index: Index) -> EntryHead {
     match old {
-        Some(head) => Head { flags: set.flags, modify_index: index.get(), ..head },
-        None => Head::new(index, set.flags),
+        Some(head) => EntryHead { flags: set.flags, modify_index: index.get(), ..head },
+        None => EntryHead::new(index, set.flags),
     }
 }
 
-fn parts<'w>(w: &'w Writes<'_>, key: &[u8]) -> Result<Option<RecordParts<'w>>, StateError> {
+fn read_record_parts<'w>(w: &'w Writes<'_>, key: &[u8]) -> Result<Option<RecordParts<'w>>, StateError> {
     w.tables.at(KV).get(&w.txn, key)?.map(RecordParts::decode).transpose().map_err(|e| KV.damaged(e))
 }
 
 /// Writes an entry for a command that also changes its lock. A value that stays the same keeps its position in the history.
-pub(crate) fn put(w: &mut Writes<'_>, index: Index, key: &[u8], head: &Head, value: &[u8]) -> Result<(), StateError> {
-    let old = parts(w, key)?;
+pub(crate) fn put_with_lock_change(
+    w: &mut Writes<'_>,
+    index: Index,
+    key: &[u8],
+    head: &EntryHead,
+    value: &[u8],
+) -> Result<(), StateError> {
+    let old = read_record_parts(w, key)?;
     if let Some(old) = old.filter(|old| old.head.flags == head.flags && old.value == value) {
         let stamp = old.stamp.to_vec();
         return w.put(KV, key, &[head.encode(&stamp).bytes(), &stamp, value]);
     }
-    let change = history::change(w, index, old.as_ref())?;
+    let change = history::effect_of_write(w, index, old.as_ref())?;
     w.put(KV, key, &[head.encode(&change.stamp).bytes(), &change.stamp, value])?;
     history::record_change(w, index, key, change.previous, ChangeKind::Changed)
 }
 
 /// Writes an entry with one lookup and one put.
-fn set(w: &mut Writes<'_>, index: Index, set: Set<'_>, expected: Option<u64>) -> Result<Effect, StateError> {
-    let Set { key, value, flags } = set;
+fn set(
+    w: &mut Writes<'_>,
+    index: Index,
+    set: EntryContent<'_>,
+    expected: Option<u64>,
+) -> Result<WriteEffect, StateError> {
+    let EntryContent { key, value, flags } = set;
     let record = w.tables.at(KV).get(&w.txn, key)?;
     let old = record.map(RecordParts::decode).transpose().map_err(|e| KV.damaged(e))?;
     // The expected index 0 means that the key must be absent.
     if expected.is_some_and(|e| e != old.map_or(0, |old| old.head.modify_index)) {
-        return Ok(Effect::Stale);
+        return Ok(WriteEffect::ConditionFailed);
     }
     if let Some(old) = old.filter(|old| old.head.flags == flags && old.value == value) {
-        return Ok(Effect::Entry(old.head));
+        return Ok(WriteEffect::Stored(old.head));
     }
     let is_new = old.is_none();
-    let head = head_after(old.map(|old| old.head), &set, index);
-    let change = history::change(w, index, old.as_ref())?;
-    let replaced = record.map(|record| Checksum::of(KV.number, key, record)).unwrap_or_default();
+    let head = head_after_write(old.map(|old| old.head), &set, index);
+    let change = history::effect_of_write(w, index, old.as_ref())?;
+    let replaced = record.map(|record| Checksum::of_record(KV.number, key, record)).unwrap_or_default();
     w.replace(KV, key, replaced, &[head.encode(&change.stamp).bytes(), &change.stamp, value])?;
     history::record_change(w, index, key, change.previous, ChangeKind::Changed)?;
     w.indexes.set(KV, index.get());
     w.changes.keys.push(key.into());
     if is_new {
-        tombstone::drop_for(w, key)?;
+        tombstone::remove_for_key(w, key)?;
     }
-    Ok(Effect::Entry(head))
+    Ok(WriteEffect::Stored(head))
 }
 
-fn delete(w: &mut Writes<'_>, index: Index, key: &[u8], expected: Option<u64>) -> Result<Effect, StateError> {
-    let Some(old) = parts(w, key)? else {
-        return Ok(Effect::Gone);
+fn delete(w: &mut Writes<'_>, index: Index, key: &[u8], expected: Option<u64>) -> Result<WriteEffect, StateError> {
+    let Some(old) = read_record_parts(w, key)? else {
+        return Ok(WriteEffect::DeletedOrAbsent);
     };
     let head = old.head;
     if expected.is_some_and(|e| e != head.modify_index) {
-        return Ok(Effect::Stale);
+        return Ok(WriteEffect::ConditionFailed);
     }
-    let ended = history::deletion(w, &old)?;
+    let ended = history::state_before_deletion(w, &old)?;
     w.delete(KV, key)?;
     history::record_change(w, index, key, ended, ChangeKind::Deleted)?;
     if let Some(session) = head.session {
@@ -209,37 +222,37 @@ fn delete(w: &mut Writes<'_>, index: Index, key: &[u8], expected: Option<u64>) -
     }
     w.changes.keys.push(key.into());
     tombstone::insert(w, index, key)?;
-    Ok(Effect::Gone)
+    Ok(WriteEffect::DeletedOrAbsent)
 }
 
 /// The largest number of deleted keys of a tree that are listed individually in the changes. For a larger tree only the prefix is listed,
 /// so that the memory for the changes does not grow with the tree.
-const NAMED_KEYS_MAX: usize = 1_000;
+const LISTED_DELETED_KEYS_MAX: usize = 1_000;
 
 /// Deletes a tree and writes one tombstone for it. A list under a longer prefix is then empty and has the index of the table. A list
 /// under a shorter prefix contains the tombstone.
-fn delete_tree(w: &mut Writes<'_>, index: Index, prefix: &[u8]) -> Result<Effect, StateError> {
+fn delete_tree(w: &mut Writes<'_>, index: Index, prefix: &[u8]) -> Result<WriteEffect, StateError> {
     let keys_before = w.changes.keys.len();
-    for record in w.tables.at(KV).under(&w.txn, prefix)?.take(NAMED_KEYS_MAX + 1) {
+    for record in w.tables.at(KV).scan_prefix(&w.txn, prefix)?.take(LISTED_DELETED_KEYS_MAX + 1) {
         let (key, _) = record?;
         w.changes.keys.push(key.into());
     }
     match w.changes.keys.len() - keys_before {
-        0 => return Ok(Effect::Gone),
-        1..=NAMED_KEYS_MAX => {}
+        0 => return Ok(WriteEffect::DeletedOrAbsent),
+        1..=LISTED_DELETED_KEYS_MAX => {}
         _more => {
             w.changes.keys.truncate(keys_before);
-            w.changes.trees.push(prefix.into());
+            w.changes.deleted_prefixes.push(prefix.into());
         }
     }
-    history::delete_tree(w, index, prefix)?;
-    w.delete_under(KV, prefix)?;
-    tombstone::drop_under(w, prefix)?;
+    history::record_tree_deletion(w, index, prefix)?;
+    w.delete_prefix(KV, prefix)?;
+    tombstone::remove_under_prefix(w, prefix)?;
     if prefix.is_empty() {
         // Every list is now empty and has the index of the table.
         w.indexes.set(TOMBSTONES, index.get());
     } else {
         tombstone::insert(w, index, prefix)?;
     }
-    Ok(Effect::Gone)
+    Ok(WriteEffect::DeletedOrAbsent)
 }

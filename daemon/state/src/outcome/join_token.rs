@@ -15,7 +15,7 @@ pub enum JoinRole {
 
 impl JoinRole {
     /// Returns the word for the HTTP API and the audit. The audit is replicated, so the words must not change.
-    pub const fn word(self) -> &'static str {
+    pub const fn api_name(self) -> &'static str {
         match self {
             JoinRole::Voter => "voter",
             JoinRole::Learner => "learner",
@@ -47,7 +47,7 @@ pub enum JoinTokenRefusal {
 
 impl JoinTokenRefusal {
     /// Returns one word for the audit and for metric labels. The audit is replicated, so the words must not change.
-    pub const fn word(self) -> &'static str {
+    pub const fn label(self) -> &'static str {
         match self {
             JoinTokenRefusal::Unknown => "unknown",
             JoinTokenRefusal::Expired => "expired",

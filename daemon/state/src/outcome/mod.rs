@@ -46,46 +46,46 @@ pub enum Outcome {
     Outdated,
 }
 
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
 /// The kind of an outcome, which follows the format version. A number is never reused.
 mod kind {
-    pub(super) const NONE: u8 = 0;
-    pub(super) const WRITTEN: u8 = 1;
-    pub(super) const TXN: u8 = 2;
-    pub(super) const TXN_FAILED: u8 = 3;
-    pub(super) const BATCH: u8 = 4;
-    pub(super) const ADMITTED: u8 = 5;
-    pub(super) const RESTORED: u8 = 6;
-    pub(super) const REFUSED: u8 = 7;
-    pub(super) const TOKEN_USED: u8 = 8;
-    pub(super) const TOKEN_REFUSED: u8 = 9;
-    pub(super) const GROUP: u8 = 20;
-    pub(super) const TXN_EXTENDED: u8 = 21;
-    pub(super) const OUTDATED: u8 = 22;
+    pub(super) const TAG_NONE: u8 = 0;
+    pub(super) const TAG_WRITTEN: u8 = 1;
+    pub(super) const TAG_TXN: u8 = 2;
+    pub(super) const TAG_TXN_FAILED: u8 = 3;
+    pub(super) const TAG_BATCH: u8 = 4;
+    pub(super) const TAG_ADMITTED: u8 = 5;
+    pub(super) const TAG_RESTORED: u8 = 6;
+    pub(super) const TAG_REFUSED: u8 = 7;
+    pub(super) const TAG_TOKEN_USED: u8 = 8;
+    pub(super) const TAG_TOKEN_REFUSED: u8 = 9;
+    pub(super) const TAG_GROUP: u8 = 20;
+    pub(super) const TAG_TXN_EXTENDED: u8 = 21;
+    pub(super) const TAG_ACL_CHECK_OUTDATED: u8 = 22;
 }
 
 impl Outcome {
     /// Appends the encoded outcome: the format version, followed by the fields.
     pub fn encode(&self, out: &mut Writer) {
-        out.u8(VERSION);
+        out.u8(FORMAT_VERSION);
         match self {
-            Outcome::None => out.u8(kind::NONE),
-            Outcome::Written(held) => put(kind::WRITTEN, held, out),
-            Outcome::Txn(Ok(results)) => put_results(results, out),
-            Outcome::Txn(Err(failures)) => put(kind::TXN_FAILED, failures, out),
+            Outcome::None => out.u8(kind::TAG_NONE),
+            Outcome::Written(held) => put_tagged(kind::TAG_WRITTEN, held, out),
+            Outcome::Txn(Ok(results)) => put_txn_results(results, out),
+            Outcome::Txn(Err(failures)) => put_tagged(kind::TAG_TXN_FAILED, failures, out),
             Outcome::Batch { applied, results } => {
-                put(kind::BATCH, applied, out);
+                put_tagged(kind::TAG_BATCH, applied, out);
                 results.put(out);
             }
-            Outcome::Admitted { node_id } => put(kind::ADMITTED, node_id, out),
-            Outcome::Restored { entries } => put(kind::RESTORED, entries, out),
-            Outcome::Outdated => out.u8(kind::OUTDATED),
-            Outcome::Refused(why) => put(kind::REFUSED, why, out),
-            Outcome::JoinTokenUsed(Ok(role)) => put(kind::TOKEN_USED, role, out),
-            Outcome::JoinTokenUsed(Err(refusal)) => put(kind::TOKEN_REFUSED, refusal, out),
+            Outcome::Admitted { node_id } => put_tagged(kind::TAG_ADMITTED, node_id, out),
+            Outcome::Restored { entries } => put_tagged(kind::TAG_RESTORED, entries, out),
+            Outcome::Outdated => out.u8(kind::TAG_ACL_CHECK_OUTDATED),
+            Outcome::Refused(why) => put_tagged(kind::TAG_REFUSED, why, out),
+            Outcome::JoinTokenUsed(Ok(role)) => put_tagged(kind::TAG_TOKEN_USED, role, out),
+            Outcome::JoinTokenUsed(Err(refusal)) => put_tagged(kind::TAG_TOKEN_REFUSED, refusal, out),
             Outcome::Group(members) => {
-                out.u8(kind::GROUP);
+                out.u8(kind::TAG_GROUP);
                 out.usize(members.len());
                 members.iter().for_each(|member| member.encode(out));
             }
@@ -94,11 +94,11 @@ impl Outcome {
 
     /// Decodes an outcome.
     pub fn decode(from: &mut Reader<'_>) -> Result<Outcome, DecodeError> {
-        from.version("outcome version", VERSION)?;
+        from.expect_version("outcome version", FORMAT_VERSION)?;
         match from.u8("outcome kind")? {
             // The members of a group cannot be groups, so the recursion is bounded for any input.
-            kind::GROUP => Ok(Outcome::Group(from.list("outcomes", |from| {
-                from.version("outcome version", VERSION)?;
+            kind::TAG_GROUP => Ok(Outcome::Group(from.list("outcomes", |from| {
+                from.expect_version("outcome version", FORMAT_VERSION)?;
                 let kind = from.u8("outcome kind")?;
                 Outcome::decode_single(kind, from)
             })?)),
@@ -108,24 +108,26 @@ impl Outcome {
 
     fn decode_single(kind: u8, from: &mut Reader<'_>) -> Result<Outcome, DecodeError> {
         Ok(match kind {
-            kind::NONE => Outcome::None,
-            kind::WRITTEN => Outcome::Written(from.bool("written")?),
-            kind::TXN => Outcome::Txn(Ok(from.list("results", |from| TxnEntry::get(from, "key").map(TxnResult::Key))?)),
-            kind::TXN_EXTENDED => Outcome::Txn(Ok(Vec::get(from, "results")?)),
-            kind::TXN_FAILED => Outcome::Txn(Err(Vec::get(from, "failures")?)),
-            kind::BATCH => Outcome::Batch { applied: from.bool("applied")?, results: Vec::get(from, "results")? },
-            kind::OUTDATED => Outcome::Outdated,
-            kind::ADMITTED => Outcome::Admitted { node_id: from.u64("node id")? },
-            kind::RESTORED => Outcome::Restored { entries: from.u64("entries")? },
-            kind::REFUSED => Outcome::Refused(String::get(from, "reason")?),
-            kind::TOKEN_USED => Outcome::JoinTokenUsed(Ok(JoinRole::get(from, "role")?)),
-            kind::TOKEN_REFUSED => Outcome::JoinTokenUsed(Err(JoinTokenRefusal::get(from, "refusal")?)),
-            found => return Err(DecodeError::unknown("outcome kind", found, kind::OUTDATED)),
+            kind::TAG_NONE => Outcome::None,
+            kind::TAG_WRITTEN => Outcome::Written(from.bool("written")?),
+            kind::TAG_TXN => {
+                Outcome::Txn(Ok(from.list("results", |from| TxnEntry::get(from, "key").map(TxnResult::Key))?))
+            }
+            kind::TAG_TXN_EXTENDED => Outcome::Txn(Ok(Vec::get(from, "results")?)),
+            kind::TAG_TXN_FAILED => Outcome::Txn(Err(Vec::get(from, "failures")?)),
+            kind::TAG_BATCH => Outcome::Batch { applied: from.bool("applied")?, results: Vec::get(from, "results")? },
+            kind::TAG_ACL_CHECK_OUTDATED => Outcome::Outdated,
+            kind::TAG_ADMITTED => Outcome::Admitted { node_id: from.u64("node id")? },
+            kind::TAG_RESTORED => Outcome::Restored { entries: from.u64("entries")? },
+            kind::TAG_REFUSED => Outcome::Refused(String::get(from, "reason")?),
+            kind::TAG_TOKEN_USED => Outcome::JoinTokenUsed(Ok(JoinRole::get(from, "role")?)),
+            kind::TAG_TOKEN_REFUSED => Outcome::JoinTokenUsed(Err(JoinTokenRefusal::get(from, "refusal")?)),
+            found => return Err(DecodeError::unknown("outcome kind", found, kind::TAG_ACL_CHECK_OUTDATED)),
         })
     }
 }
 
-fn put(kind: u8, fields: &impl Encode, to: &mut Writer) {
+fn put_tagged(kind: u8, fields: &impl Encode, to: &mut Writer) {
     to.u8(kind);
     fields.put(to);
 }
@@ -136,11 +138,11 @@ fn unlocked_entry(result: &TxnResult) -> Option<&TxnEntry> {
 }
 
 /// Writes the results of a transaction. If they are only unlocked keys, it uses the format that every version can read.
-fn put_results(results: &Vec<TxnResult>, to: &mut Writer) {
+fn put_txn_results(results: &Vec<TxnResult>, to: &mut Writer) {
     if results.iter().any(|result| unlocked_entry(result).is_none()) {
-        return put(kind::TXN_EXTENDED, results, to);
+        return put_tagged(kind::TAG_TXN_EXTENDED, results, to);
     }
-    to.u8(kind::TXN);
+    to.u8(kind::TAG_TXN);
     to.usize(results.len());
     results.iter().filter_map(unlocked_entry).for_each(|entry| entry.put(to));
 }

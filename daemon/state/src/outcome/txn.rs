@@ -40,32 +40,32 @@ pub struct TxnEntry {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnFailure {
     /// The position of the operation in the transaction, from 0.
-    pub op: u32,
+    pub op_index: u32,
     /// The reason. Clients compare this text.
     pub what: String,
 }
 
 fields!(TxnEntry { key, value, flags, lock_index, create_index, modify_index; session });
-fields!(TxnFailure { op, what });
+fields!(TxnFailure { op_index, what });
 
 /// The kinds of results. A number is never reused.
-const KEY: u8 = 1;
-const LOCKED_KEY: u8 = 2;
-const NODE: u8 = 3;
-const SERVICE: u8 = 4;
-const CHECK: u8 = 5;
+const TAG_KEY: u8 = 1;
+const TAG_LOCKED_KEY: u8 = 2;
+const TAG_NODE: u8 = 3;
+const TAG_SERVICE: u8 = 4;
+const TAG_CHECK: u8 = 5;
 
 impl Encode for TxnResult {
     fn put(&self, to: &mut Writer) {
         let (number, StoredRow(row)) = match self {
             TxnResult::Key(entry) => {
-                to.u8(if entry.session.is_some() { LOCKED_KEY } else { KEY });
+                to.u8(if entry.session.is_some() { TAG_LOCKED_KEY } else { TAG_KEY });
                 entry.session.iter().for_each(|session| to.raw(session));
                 return entry.put(to);
             }
-            TxnResult::Node(row) => (NODE, row),
-            TxnResult::Service(row) => (SERVICE, row),
-            TxnResult::Check(row) => (CHECK, row),
+            TxnResult::Node(row) => (TAG_NODE, row),
+            TxnResult::Service(row) => (TAG_SERVICE, row),
+            TxnResult::Check(row) => (TAG_CHECK, row),
         };
         to.u8(number);
         to.bytes(row);
@@ -76,15 +76,15 @@ impl Decode<'_> for TxnResult {
     fn get(from: &mut Reader<'_>, name: &'static str) -> Result<TxnResult, DecodeError> {
         let row = |from| Vec::get(from, "row").map(StoredRow);
         Ok(match from.u8(name)? {
-            KEY => TxnResult::Key(TxnEntry::get(from, "key")?),
-            LOCKED_KEY => {
+            TAG_KEY => TxnResult::Key(TxnEntry::get(from, "key")?),
+            TAG_LOCKED_KEY => {
                 let session = Some(from.array("session")?);
                 TxnResult::Key(TxnEntry { session, ..TxnEntry::get(from, "key")? })
             }
-            NODE => TxnResult::Node(row(from)?),
-            SERVICE => TxnResult::Service(row(from)?),
-            CHECK => TxnResult::Check(row(from)?),
-            found => return Err(DecodeError::unknown(name, found, CHECK)),
+            TAG_NODE => TxnResult::Node(row(from)?),
+            TAG_SERVICE => TxnResult::Service(row(from)?),
+            TAG_CHECK => TxnResult::Check(row(from)?),
+            found => return Err(DecodeError::unknown(name, found, TAG_CHECK)),
         })
     }
 }

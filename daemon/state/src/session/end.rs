@@ -1,9 +1,9 @@
 //! Ends sessions, and releases or deletes the keys that they hold.
 
-use super::{Behavior, Session, link, touch};
-use crate::changes::{SessionChange, SessionEnd};
+use super::{Behavior, Session, dependency_key, record_session_change};
+use crate::changes::{SessionChange, SessionEndReason};
 use crate::codec::DecodeError;
-use crate::kv::{self, Head};
+use crate::kv::{self, EntryHead};
 use crate::schema::{KEYS_BY_SESSION, KV, SESSIONS, SESSIONS_BY_CHECK, SESSIONS_BY_NODE, Tables};
 use crate::table::TableId;
 use crate::writes::Writes;
@@ -14,7 +14,7 @@ use heed::RoTxn;
 const LOCK_DELAY_MS_MAX: u64 = 60_000;
 
 /// Ends a session. Returns whether it existed.
-pub(crate) fn end(w: &mut Writes<'_>, index: Index, id: [u8; 16], why: SessionEnd) -> Result<bool, StateError> {
+pub(crate) fn end(w: &mut Writes<'_>, index: Index, id: [u8; 16], why: SessionEndReason) -> Result<bool, StateError> {
     let Some(record) = w.tables.at(SESSIONS).get(&w.txn, &id)?.map(<[u8]>::to_vec) else { return Ok(false) };
     let session = rows::decode::<Session<'_>>(&record).map_err(|e| SESSIONS.damaged(e))?.value;
     let delay_ms = (session.lock_delay_ns / 1_000_000).min(LOCK_DELAY_MS_MAX);
@@ -25,9 +25,9 @@ pub(crate) fn end(w: &mut Writes<'_>, index: Index, id: [u8; 16], why: SessionEn
         }
         match session.behavior {
             Behavior::Release => {
-                let head = Head { session: None, modify_index: index.get(), ..head };
+                let head = EntryHead { session: None, modify_index: index.get(), ..head };
                 let value = value.to_vec();
-                kv::put(w, index, &key, &head, &value)?;
+                kv::put_with_lock_change(w, index, &key, &head, &value)?;
                 w.indexes.set(KV, index.get());
                 w.changes.keys.push(key.as_slice().into());
             }
@@ -36,37 +36,37 @@ pub(crate) fn end(w: &mut Writes<'_>, index: Index, id: [u8; 16], why: SessionEn
             }
         }
         if delay_ms > 0 {
-            lock::delay(w, &key, delay_ms)?;
+            lock::start_lock_delay(w, &key, delay_ms)?;
         }
     }
-    w.delete_under(KEYS_BY_SESSION, &id)?;
+    w.delete_prefix(KEYS_BY_SESSION, &id)?;
     w.delete(SESSIONS, &id)?;
-    w.delete(SESSIONS_BY_NODE, &link(&[session.node], id))?;
+    w.delete(SESSIONS_BY_NODE, &dependency_key(&[session.node], id))?;
     for check in session.all_checks() {
-        w.delete(SESSIONS_BY_CHECK, &link(&[session.node, check], id))?;
+        w.delete(SESSIONS_BY_CHECK, &dependency_key(&[session.node, check], id))?;
     }
-    touch(w, index, id);
+    record_session_change(w, index, id);
     w.changes.sessions.push(SessionChange::Ended { id, why });
     Ok(true)
 }
 
 /// Ends every session that depends on a check.
-pub(crate) fn end_those_with_check(
+pub(crate) fn end_sessions_of_check(
     w: &mut Writes<'_>,
     index: Index,
     node: &str,
     check: &str,
 ) -> Result<(), StateError> {
     for id in linked_sessions(&w.tables, &w.txn, SESSIONS_BY_CHECK, &rows::prefix(&[node, check]))? {
-        end(w, index, id, SessionEnd::Check)?;
+        end(w, index, id, SessionEndReason::CheckFailed)?;
     }
     Ok(())
 }
 
 /// Ends every session of a host.
-pub(crate) fn end_those_of_node(w: &mut Writes<'_>, index: Index, node: &str) -> Result<(), StateError> {
+pub(crate) fn end_sessions_of_node(w: &mut Writes<'_>, index: Index, node: &str) -> Result<(), StateError> {
     for id in linked_sessions(&w.tables, &w.txn, SESSIONS_BY_NODE, &rows::prefix(&[node]))? {
-        end(w, index, id, SessionEnd::Node)?;
+        end(w, index, id, SessionEndReason::NodeRemoved)?;
     }
     Ok(())
 }
@@ -79,7 +79,7 @@ pub(super) fn linked_sessions(
     prefix: &[u8],
 ) -> Result<Vec<[u8; 16]>, StateError> {
     let mut ids = Vec::new();
-    for record in tables.at(table).under(txn, prefix)? {
+    for record in tables.at(table).scan_prefix(txn, prefix)? {
         let id = record?.0[prefix.len()..].try_into();
         ids.push(id.map_err(|_| table.damaged(DecodeError::Invalid { what: "session id" }))?);
     }
@@ -88,6 +88,6 @@ pub(super) fn linked_sessions(
 
 /// Returns the keys that a session has locked. Some of them may be unlocked now.
 fn held_keys(w: &Writes<'_>, id: [u8; 16]) -> Result<Vec<Vec<u8>>, StateError> {
-    let records = w.tables.at(KEYS_BY_SESSION).under(&w.txn, &id)?;
+    let records = w.tables.at(KEYS_BY_SESSION).scan_prefix(&w.txn, &id)?;
     records.map(|record| record.map(|(key, _)| key[id.len()..].to_vec())).collect()
 }

@@ -6,15 +6,17 @@
 mod end;
 mod record;
 
-pub(crate) use end::{end, end_those_of_node, end_those_with_check};
+pub(crate) use end::{end, end_sessions_of_check, end_sessions_of_node};
 pub use record::{Behavior, Session};
 
-use crate::changes::{SessionChange, SessionEnd, WatchKind};
+use crate::changes::{SessionChange, SessionEndReason, WatchKind};
 use crate::check::{Check, CheckStatus};
 use crate::codec::Writer;
 use crate::fields::{Encode, variants};
-use crate::proposal::{ChangedRows, Extent, GROUP, LogCommand, done_or_written, put_group, written};
-use crate::rows::{self, Row, name_refusal, size_refusal};
+use crate::proposal::{
+    ChangeScope, ChangedRows, LogCommand, TAG_GROUP, expect_none_or_written, expect_written, put_group,
+};
+use crate::rows::{self, Row, invalid_name_reason, too_large_reason};
 use crate::schema::{CHECKS, KEYS_BY_SESSION, NODES, SESSIONS, SESSIONS_BY_CHECK, SESSIONS_BY_NODE};
 use crate::version::VERSION_OF_SESSIONS;
 use crate::writes::Writes;
@@ -53,7 +55,7 @@ impl Proposal for SessionWrite<'_> {
     const SINCE: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = true;
 
-    fn label_position(&self) -> usize {
+    fn metric_label_position(&self) -> usize {
         match self {
             SessionWrite::Create(_) => 0,
             SessionWrite::End { .. } => 1,
@@ -61,7 +63,7 @@ impl Proposal for SessionWrite<'_> {
     }
 
     fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
-        done_or_written(reply)
+        expect_none_or_written(reply)
     }
 }
 
@@ -70,7 +72,7 @@ impl<'a> LogCommand<'a> for SessionWrite<'a> {
         match self {
             SessionWrite::Create(session) => create(w, index, session),
             SessionWrite::End { id, is_expired } => {
-                let why = if *is_expired { SessionEnd::Expired } else { SessionEnd::Client };
+                let why = if *is_expired { SessionEndReason::Expired } else { SessionEndReason::DestroyedByClient };
                 Ok(Outcome::Written(end(w, index, *id, why)?))
             }
         }
@@ -78,8 +80,8 @@ impl<'a> LogCommand<'a> for SessionWrite<'a> {
 
     fn changed_rows(&self) -> Option<ChangedRows<'a>> {
         let (extent, id) = match self {
-            SessionWrite::Create(session) => (Extent::Row, session.id),
-            SessionWrite::End { id, .. } => (Extent::EndedSession, *id),
+            SessionWrite::Create(session) => (ChangeScope::SingleRow, session.id),
+            SessionWrite::End { id, .. } => (ChangeScope::EndedSession, *id),
         };
         Some(ChangedRows::Known(extent, vec![(SESSIONS, id.to_vec().into())]))
     }
@@ -97,18 +99,19 @@ impl Encode for ExpireSessions<'_> {
 
 impl Proposal for ExpireSessions<'_> {
     type Outcome = ();
-    const NUMBER: Option<u8> = Some(GROUP);
+    const NUMBER: Option<u8> = Some(TAG_GROUP);
     const LABELS: &'static [&'static str] = &["session_end"];
     const SINCE: u32 = VERSION_OF_SESSIONS;
 
     fn outcome(reply: Outcome) -> Result<(), NotApplied> {
         let Outcome::Group(each) = reply else { return Err(reply.into()) };
-        each.into_iter().try_for_each(|outcome| written(outcome).map(drop))
+        each.into_iter().try_for_each(|outcome| expect_written(outcome).map(drop))
     }
 }
 
 fn create(w: &mut Writes<'_>, index: Index, session: &Session<'_>) -> Result<Outcome, StateError> {
-    let refusal = name_refusal("the name of the node", session.node).or_else(|| size_refusal("the session", session));
+    let refusal =
+        invalid_name_reason("the name of the node", session.node).or_else(|| too_large_reason("the session", session));
     if let Some(why) = refusal {
         return Ok(Outcome::Refused(why));
     }
@@ -133,22 +136,22 @@ fn create(w: &mut Writes<'_>, index: Index, session: &Session<'_>) -> Result<Out
         }
     }
     rows::put(w, index, SESSIONS, &session.id, session)?;
-    w.put(SESSIONS_BY_NODE, &link(&[session.node], session.id), &[])?;
+    w.put(SESSIONS_BY_NODE, &dependency_key(&[session.node], session.id), &[])?;
     for check in checks {
-        w.put(SESSIONS_BY_CHECK, &link(&[session.node, check], session.id), &[])?;
+        w.put(SESSIONS_BY_CHECK, &dependency_key(&[session.node, check], session.id), &[])?;
     }
-    touch(w, index, session.id);
+    record_session_change(w, index, session.id);
     w.changes.sessions.push(SessionChange::Created { id: session.id, ttl_ms: session.ttl_ms });
     Ok(Outcome::None)
 }
 
-fn touch(w: &mut Writes<'_>, index: Index, id: [u8; 16]) {
+fn record_session_change(w: &mut Writes<'_>, index: Index, id: [u8; 16]) {
     w.indexes.set(SESSIONS, index.get());
     w.changes.rows.push((WatchKind::Sessions, id.into()));
 }
 
 /// Returns the key for a session in a table that links sessions to the objects that they depend on.
-fn link(names: &[&str], id: [u8; 16]) -> Vec<u8> {
+fn dependency_key(names: &[&str], id: [u8; 16]) -> Vec<u8> {
     let mut key = rows::prefix(names);
     key.extend(id);
     key
@@ -171,14 +174,14 @@ impl View {
         after: Option<&[u8; 16]>,
     ) -> Result<impl Iterator<Item = Result<Row<Session<'_>>, StateError>>, StateError> {
         let after = after.map(<[u8; 16]>::as_slice);
-        let records = self.store.tables.at(SESSIONS).under_after(&self.txn, &[], after)?;
+        let records = self.store.tables.at(SESSIONS).scan_prefix_after(&self.txn, &[], after)?;
         Ok(records.map(|record| rows::decode(record?.1).map_err(|e| SESSIONS.damaged(e))))
     }
 
     /// Returns up to `keys_max` keys that a session holds, in key order.
     pub fn keys_of_session(&self, id: [u8; 16], keys_max: usize) -> Result<Vec<Entry<'_>>, StateError> {
         let mut held = Vec::new();
-        for record in self.store.tables.at(KEYS_BY_SESSION).under(&self.txn, &id)? {
+        for record in self.store.tables.at(KEYS_BY_SESSION).scan_prefix(&self.txn, &id)? {
             // The session may have lost the lock on this key since.
             let (entry, _) = self.kv_get(&record?.0[id.len()..])?;
             held.extend(entry.filter(|entry| entry.session == Some(id)));

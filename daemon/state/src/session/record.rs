@@ -14,7 +14,7 @@ pub enum Behavior {
 
 impl Behavior {
     /// Returns the word that clients use.
-    pub const fn word(self) -> &'static str {
+    pub const fn api_name(self) -> &'static str {
         match self {
             Behavior::Release => "release",
             Behavior::Delete => "delete",

@@ -13,9 +13,9 @@ mod steps;
 
 pub use op::TxnOp;
 
-use crate::kv::{self, DryRun, Effect, Head};
+use crate::kv::{self, DryRun, EntryHead, WriteEffect};
 use crate::lock::SessionId;
-use crate::proposal::{ChangedRows, Extent, LogCommand};
+use crate::proposal::{ChangeScope, ChangedRows, LogCommand};
 use crate::rows::ROW_BYTES_MAX;
 use crate::schema::{KV, Tables};
 use crate::version::{VERSION_MIN, VERSION_OF_SESSIONS};
@@ -23,7 +23,7 @@ use crate::writes::Writes;
 use crate::{Index, KvWrite, NotApplied, Outcome, Proposal, StateError, TxnFailure, TxnResult, View};
 use heed::RoTxn;
 use quoted::quoted;
-use results::{Results, entry_bytes};
+use results::{ResultCollector, entry_bytes};
 
 /// The largest size of one transaction's results in the log: keys, values, and [`ENTRY_BYTES`] for each entry. A larger transaction is
 /// refused before it is proposed, see [`View::txn_result_bytes`].
@@ -56,13 +56,13 @@ pub(crate) fn adds_data(ops: &[TxnOp<'_>]) -> bool {
 
 impl<'a> LogCommand<'a> for Vec<TxnOp<'a>> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        if let Some(why) = self.iter().find_map(TxnOp::refusal) {
+        if let Some(why) = self.iter().find_map(TxnOp::invalid_reason) {
             return Ok(Outcome::Refused(why));
         }
         if self.iter().any(TxnOp::is_non_kv) {
             return steps::apply(w, index, self);
         }
-        let failures = failures(&w.tables, &w.txn, index, self)?;
+        let failures = dry_run_failures(&w.tables, &w.txn, index, self)?;
         if !failures.is_empty() {
             return Ok(Outcome::Txn(Err(failures)));
         }
@@ -72,14 +72,14 @@ impl<'a> LogCommand<'a> for Vec<TxnOp<'a>> {
             }
             return Ok(Outcome::None);
         };
-        let mut results = Results::up_to(bytes_max.min(TXN_RESULT_BYTES_MAX));
+        let mut results = ResultCollector::with_bytes_max(bytes_max.min(TXN_RESULT_BYTES_MAX));
         for op in self {
             apply_write(w, index, op, Some(&mut results))?;
             if results.is_complete {
-                results.read(&w.tables, &w.txn, op)?;
+                results.add_read_results(&w.tables, &w.txn, op)?;
             }
         }
-        Ok(bounded_outcome(w, bytes_max, results))
+        Ok(size_limited_outcome(w, bytes_max, results))
     }
 
     fn changed_rows(&self) -> Option<ChangedRows<'a>> {
@@ -99,12 +99,12 @@ impl<'a> LogCommand<'a> for Vec<TxnOp<'a>> {
                 | TxnOp::CheckSession { .. } => {}
             }
         }
-        Some(ChangedRows::Known(Extent::Row, rows))
+        Some(ChangedRows::Known(ChangeScope::SingleRow, rows))
     }
 }
 
 /// Returns the results, or a refusal if they are too large for the caller.
-fn bounded_outcome(w: &mut Writes<'_>, bytes_max: usize, results: Results) -> Outcome {
+fn size_limited_outcome(w: &mut Writes<'_>, bytes_max: usize, results: ResultCollector) -> Outcome {
     let left = bytes_max - (bytes_max.min(TXN_RESULT_BYTES_MAX) - results.bytes_left);
     w.result_bytes_max = Some(left);
     match results.finish() {
@@ -118,37 +118,44 @@ fn bounded_outcome(w: &mut Writes<'_>, bytes_max: usize, results: Results) -> Ou
 }
 
 /// Applies an operation if it writes. Its condition has been checked.
-fn apply_write(w: &mut Writes<'_>, index: Index, op: &TxnOp<'_>, to: Option<&mut Results>) -> Result<(), StateError> {
+fn apply_write(
+    w: &mut Writes<'_>,
+    index: Index,
+    op: &TxnOp<'_>,
+    to: Option<&mut ResultCollector>,
+) -> Result<(), StateError> {
     let TxnOp::Write(write) = op else { return Ok(()) };
     let effect = kv::write(w, index, write)?;
-    debug_assert_ne!(effect, Effect::Stale, "the dry run found that the condition holds");
-    if let (KvWrite::Set { key, .. } | KvWrite::Cas { key, .. }, Effect::Entry(head), Some(to)) = (write, effect, to) {
+    debug_assert_ne!(effect, WriteEffect::ConditionFailed, "the dry run found that the condition holds");
+    if let (KvWrite::Set { key, .. } | KvWrite::Cas { key, .. }, WriteEffect::Stored(head), Some(to)) =
+        (write, effect, to)
+    {
         to.add(key, &head, None);
     }
     Ok(())
 }
 
 /// Returns every failed operation, as if all operations were tried in order at `index`.
-fn failures<'t>(
+fn dry_run_failures<'t>(
     tables: &Tables,
     txn: &'t RoTxn<'t>,
     index: Index,
     ops: &'t [TxnOp<'t>],
 ) -> Result<Vec<TxnFailure>, StateError> {
-    let mut run = DryRun::new(*tables, txn, index, ops.iter().filter_map(TxnOp::condition));
+    let mut run = DryRun::new(*tables, txn, index, ops.iter().filter_map(TxnOp::condition_key));
     let mut failures = Vec::new();
     for (n, op) in (0..).zip(ops) {
-        if let Some(what) = failure(&mut run, op)? {
-            failures.push(TxnFailure { op: n, what });
+        if let Some(what) = op_failure_reason(&mut run, op)? {
+            failures.push(TxnFailure { op_index: n, what });
         }
     }
     Ok(failures)
 }
 
 /// Returns the reason why an operation fails; `None`: it succeeds.
-fn failure<'t>(run: &mut DryRun<'t>, op: &TxnOp<'t>) -> Result<Option<String>, StateError> {
+fn op_failure_reason<'t>(run: &mut DryRun<'t>, op: &TxnOp<'t>) -> Result<Option<String>, StateError> {
     Ok(match *op {
-        TxnOp::Write(ref write) => match (run.write(write)?, write) {
+        TxnOp::Write(ref write) => match (run.simulate_write(write)?, write) {
             (true, _) => None,
             (false, KvWrite::DeleteCas { key, .. }) => {
                 Some(format!("failed to delete key {}, index is stale", quoted(key)))
@@ -162,7 +169,7 @@ fn failure<'t>(run: &mut DryRun<'t>, op: &TxnOp<'t>) -> Result<Option<String>, S
         TxnOp::GetTree { .. } => None,
         TxnOp::CheckIndex { key, index } => match run.find(key)? {
             Some((head, _)) if head.modify_index == index => None,
-            Some((Head { modify_index, .. }, _)) => {
+            Some((EntryHead { modify_index, .. }, _)) => {
                 let key = quoted(key);
                 Some(format!("failed index check for key {key}, current modify index {modify_index} != {index}"))
             }
@@ -185,25 +192,26 @@ fn failure<'t>(run: &mut DryRun<'t>, op: &TxnOp<'t>) -> Result<Option<String>, S
 
 impl View {
     /// Executes a transaction that only reads; `None`: its results are larger than `bytes_max`. A write in `ops` counts as a failure.
-    pub fn txn(&self, ops: &[TxnOp<'_>], bytes_max: usize) -> Result<Option<TxnOutcome>, StateError> {
+    pub fn run_read_only_txn(&self, ops: &[TxnOp<'_>], bytes_max: usize) -> Result<Option<TxnOutcome>, StateError> {
         let failures = self.txn_failures(ops)?;
         if !failures.is_empty() {
             return Ok(Some(Err(failures)));
         }
-        let mut results = Results::up_to(bytes_max);
-        ops.iter().try_for_each(|op| results.read(&self.store.tables, &self.txn, op))?;
+        let mut results = ResultCollector::with_bytes_max(bytes_max);
+        ops.iter().try_for_each(|op| results.add_read_results(&self.store.tables, &self.txn, op))?;
         Ok(results.finish().map(Ok))
     }
 
     /// Returns every failed operation of a transaction that only reads.
     pub fn txn_failures(&self, ops: &[TxnOp<'_>]) -> Result<Vec<TxnFailure>, StateError> {
-        let writes = (0..).zip(ops).filter(|(_, op)| op.writes());
+        let writes = (0..).zip(ops).filter(|(_, op_index)| op_index.is_write());
         let what = "a transaction that only reads cannot write";
-        let writes: Vec<TxnFailure> = writes.map(|(op, _)| TxnFailure { op, what: what.to_owned() }).collect();
+        let writes: Vec<TxnFailure> =
+            writes.map(|(op_index, _)| TxnFailure { op_index, what: what.to_owned() }).collect();
         if !writes.is_empty() {
             return Ok(writes);
         }
-        failures(&self.store.tables, &self.txn, Index::ZERO, ops)
+        dry_run_failures(&self.store.tables, &self.txn, Index::ZERO, ops)
     }
 
     /// Returns the size of the results if a transaction from the log were applied to this view. Counting stops at the first result that
@@ -217,7 +225,7 @@ impl View {
                     bytes += kv::get(tables, txn, key)?.map_or(0, |(_, value)| entry_bytes(key, Some(value)));
                 }
                 TxnOp::GetTree { prefix } => {
-                    for entry in kv::under(tables, txn, prefix)? {
+                    for entry in kv::entries_under(tables, txn, prefix)? {
                         let entry = entry?;
                         bytes += entry_bytes(entry.key, Some(entry.value));
                         if bytes > bytes_max {

@@ -61,7 +61,7 @@ impl TxnOp<'_> {
     }
 
     /// Whether the operation writes.
-    pub(super) fn writes(&self) -> bool {
+    pub(super) fn is_write(&self) -> bool {
         match self {
             TxnOp::Write(_) | TxnOp::Lock(_) => true,
             TxnOp::Catalog(CatalogOp { verb, .. }) => *verb != CatalogVerb::Get,
@@ -74,14 +74,14 @@ impl TxnOp<'_> {
     }
 
     /// Returns the reason why the operation is invalid; `None`: it is valid.
-    pub(super) fn refusal(&self) -> Option<String> {
+    pub(super) fn invalid_reason(&self) -> Option<String> {
         match self {
-            TxnOp::Write(write) => kv::write_refusal(write),
+            TxnOp::Write(write) => kv::invalid_write_reason(write),
             TxnOp::Get { key }
             | TxnOp::CheckIndex { key, .. }
             | TxnOp::CheckNotExists { key }
-            | TxnOp::CheckSession { key, .. } => kv::refusal(key),
-            TxnOp::Lock(lock) => kv::refusal(lock.key),
+            | TxnOp::CheckSession { key, .. } => kv::invalid_key_reason(key),
+            TxnOp::Lock(lock) => kv::invalid_key_reason(lock.key),
             TxnOp::Catalog(_) => None,
             TxnOp::GetTree { prefix: _ } => None,
         }
@@ -90,9 +90,9 @@ impl TxnOp<'_> {
 
 impl<'a> TxnOp<'a> {
     /// Returns the key that the success of the operation depends on.
-    pub(super) fn condition(&self) -> Option<&'a [u8]> {
+    pub(super) fn condition_key(&self) -> Option<&'a [u8]> {
         match *self {
-            TxnOp::Write(ref write) => write.condition(),
+            TxnOp::Write(ref write) => write.condition_key(),
             TxnOp::Get { key }
             | TxnOp::CheckIndex { key, .. }
             | TxnOp::CheckNotExists { key }

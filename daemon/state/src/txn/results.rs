@@ -1,6 +1,6 @@
 //! The results of a transaction, which are collected up to a limit.
 
-use crate::kv::{self, Head};
+use crate::kv::{self, EntryHead};
 use crate::rows;
 use crate::schema::{CHECKS, KV, NODES, SERVICES, Tables};
 use crate::table::TableId;
@@ -8,21 +8,21 @@ use crate::{CatalogOp, CatalogRow, CatalogVerb, StateError, StoredRow, TxnEntry,
 use heed::RoTxn;
 
 /// The memory that a result needs in addition to its key and value.
-const ENTRY_BYTES: usize = 128;
+const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// The results of a transaction, which are collected up to a limit.
-pub(super) struct Results {
-    all: Vec<TxnResult>,
+pub(super) struct ResultCollector {
+    collected_results: Vec<TxnResult>,
     pub(super) bytes_left: usize,
     pub(super) is_complete: bool,
 }
 
-impl Results {
-    pub(super) fn up_to(bytes_max: usize) -> Results {
-        Results { all: Vec::new(), bytes_left: bytes_max, is_complete: true }
+impl ResultCollector {
+    pub(super) fn with_bytes_max(bytes_max: usize) -> ResultCollector {
+        ResultCollector { collected_results: Vec::new(), bytes_left: bytes_max, is_complete: true }
     }
 
-    pub(super) fn add(&mut self, key: &[u8], head: &Head, value: Option<&[u8]>) {
+    pub(super) fn add(&mut self, key: &[u8], head: &EntryHead, value: Option<&[u8]>) {
         self.push(entry_bytes(key, value), || {
             TxnResult::Key(TxnEntry {
                 key: key.to_vec(),
@@ -38,7 +38,7 @@ impl Results {
 
     /// Adds a row of the catalog in its stored format.
     pub(super) fn add_row(&mut self, of: &CatalogRow<'_>, record: &[u8]) {
-        self.push(ENTRY_BYTES + record.len(), || {
+        self.push(ENTRY_OVERHEAD_BYTES + record.len(), || {
             let row = StoredRow(record.to_vec());
             match of {
                 CatalogRow::Node(_) => TxnResult::Node(row),
@@ -52,14 +52,19 @@ impl Results {
         match self.bytes_left.checked_sub(bytes).filter(|_| self.is_complete) {
             Some(left) => {
                 self.bytes_left = left;
-                self.all.push(result());
+                self.collected_results.push(result());
             }
             None => self.is_complete = false,
         }
     }
 
     /// Adds the results of an operation that only reads and does not fail.
-    pub(super) fn read(&mut self, tables: &Tables, txn: &RoTxn<'_>, op: &TxnOp<'_>) -> Result<(), StateError> {
+    pub(super) fn add_read_results(
+        &mut self,
+        tables: &Tables,
+        txn: &RoTxn<'_>,
+        op: &TxnOp<'_>,
+    ) -> Result<(), StateError> {
         match *op {
             TxnOp::Get { key } => {
                 if let Some((head, value)) = kv::get(tables, txn, key)? {
@@ -72,7 +77,7 @@ impl Results {
                 }
             }
             TxnOp::GetTree { prefix } => {
-                for record in tables.at(KV).under(txn, prefix)? {
+                for record in tables.at(KV).scan_prefix(txn, prefix)? {
                     let (key, record) = record?;
                     let (head, value) = kv::decode(record)?;
                     self.add(key, &head, Some(value));
@@ -93,12 +98,12 @@ impl Results {
     }
 
     pub(super) fn finish(self) -> Option<Vec<TxnResult>> {
-        self.is_complete.then_some(self.all)
+        self.is_complete.then_some(self.collected_results)
     }
 }
 
 pub(super) fn entry_bytes(key: &[u8], value: Option<&[u8]>) -> usize {
-    ENTRY_BYTES + key.len() + value.map_or(0, <[u8]>::len)
+    ENTRY_OVERHEAD_BYTES + key.len() + value.map_or(0, <[u8]>::len)
 }
 
 /// Returns the table and the key of a row of the catalog.

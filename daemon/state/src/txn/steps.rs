@@ -1,9 +1,9 @@
 //! Transactions with locks, hosts, services or checks. The operations are applied one by one, and all are undone if one fails.
 
-use super::results::{Results, table_and_key};
-use super::{TXN_RESULT_BYTES_MAX, apply_write, bounded_outcome, failure, quoted};
+use super::results::{ResultCollector, table_and_key};
+use super::{TXN_RESULT_BYTES_MAX, apply_write, op_failure_reason, quoted, size_limited_outcome};
 use crate::catalog::{
-    capacity_refusal, put_check, put_node, put_service, refusal, remove_check, remove_node, remove_service,
+    capacity_refusal, invalid_reason, put_check, put_node, put_service, remove_check, remove_node, remove_service,
 };
 use crate::codec::{DecodeError, Reader};
 use crate::kv::{DryRun, STEP_KEYS_MAX};
@@ -19,13 +19,13 @@ use heed::RoTxn;
 
 pub(super) fn apply(w: &mut Writes<'_>, index: Index, ops: &[TxnOp<'_>]) -> Result<Outcome, StateError> {
     let bytes_max = w.result_bytes_max;
-    let mut results = Results::up_to(bytes_max.unwrap_or(0).min(TXN_RESULT_BYTES_MAX));
+    let mut results = ResultCollector::with_bytes_max(bytes_max.unwrap_or(0).min(TXN_RESULT_BYTES_MAX));
     let mut failures = Vec::new();
     w.begin_undoable();
     for (n, op) in (0..).zip(ops) {
-        match step(w, index, op, &mut results) {
+        match apply_op(w, index, op, &mut results) {
             Ok(Ok(())) => {}
-            Ok(Err(what)) => failures.push(TxnFailure { op: n, what }),
+            Ok(Err(what)) => failures.push(TxnFailure { op_index: n, what }),
             Err(StateError::TooMuchToUndo) => {
                 w.undo_all()?;
                 let mib = UNDO_BYTES_MAX >> 20;
@@ -40,21 +40,23 @@ pub(super) fn apply(w: &mut Writes<'_>, index: Index, ops: &[TxnOp<'_>]) -> Resu
         return Ok(Outcome::Txn(Err(failures)));
     }
     w.end_undoable();
-    Ok(bytes_max.map_or(Outcome::None, |bytes_max| bounded_outcome(w, bytes_max, results)))
+    Ok(bytes_max.map_or(Outcome::None, |bytes_max| size_limited_outcome(w, bytes_max, results)))
 }
 
 /// Applies one operation. The error gives the reason for a failure.
-fn step(
+fn apply_op(
     w: &mut Writes<'_>,
     index: Index,
     op: &TxnOp<'_>,
-    results: &mut Results,
+    results: &mut ResultCollector,
 ) -> Result<Result<(), String>, StateError> {
     match op {
         TxnOp::Lock(lock) => return apply_lock(w, index, lock, results),
-        TxnOp::Catalog(catalog) if catalog.verb != CatalogVerb::Get => return change(w, index, catalog, results),
+        TxnOp::Catalog(catalog) if catalog.verb != CatalogVerb::Get => {
+            return apply_catalog_op(w, index, catalog, results);
+        }
         TxnOp::Write(KvWrite::DeleteTree { prefix })
-            if w.tables.at(KV).under(&w.txn, prefix)?.nth(STEP_KEYS_MAX).is_some() =>
+            if w.tables.at(KV).scan_prefix(&w.txn, prefix)?.nth(STEP_KEYS_MAX).is_some() =>
         {
             let why = "the tree is too large to be deleted together with locks or services; delete it in a separate \
                        request";
@@ -63,14 +65,14 @@ fn step(
         _ => {}
     }
     let what = {
-        let relevant = op.condition().into_iter();
-        failure(&mut DryRun::new(w.tables, &w.txn, index, relevant), op)?
+        let relevant = op.condition_key().into_iter();
+        op_failure_reason(&mut DryRun::new(w.tables, &w.txn, index, relevant), op)?
     };
     if let Some(what) = what {
         return Ok(Err(what));
     }
     apply_write(w, index, op, Some(results))?;
-    results.read(&w.tables, &w.txn, op)?;
+    results.add_read_results(&w.tables, &w.txn, op)?;
     Ok(Ok(()))
 }
 
@@ -78,17 +80,17 @@ fn apply_lock(
     w: &mut Writes<'_>,
     index: Index,
     lock: &LockWrite<'_>,
-    results: &mut Results,
+    results: &mut ResultCollector,
 ) -> Result<Result<(), String>, StateError> {
     let key = quoted(lock.key);
-    Ok(match lock::write(w, index, lock)? {
+    Ok(match lock::acquire_or_release(w, index, lock)? {
         Ok(head) => {
             results.add(lock.key, &head, None);
             Ok(())
         }
         Err(LockRefusal::InvalidSession) => Err(format!("invalid session \"{}\"", SessionId(lock.session))),
-        Err(LockRefusal::Held) => Err(format!("failed to lock key {key}, lock is already held")),
-        Err(LockRefusal::Delayed) => Err(format!("failed to lock key {key} due to lock delay")),
+        Err(LockRefusal::HeldByOther) => Err(format!("failed to lock key {key}, lock is already held")),
+        Err(LockRefusal::InLockDelay) => Err(format!("failed to lock key {key} due to lock delay")),
         Err(LockRefusal::NotHeld) => {
             Err(format!("failed to unlock key {key}, lock isn't held, or is held by another session"))
         }
@@ -115,11 +117,11 @@ pub(super) fn not_found_reason(
     Ok((!is_there).then(|| format!("{} doesn't exist", describe_row(&op.row))))
 }
 
-fn change(
+fn apply_catalog_op(
     w: &mut Writes<'_>,
     index: Index,
     op: &CatalogOp<'_>,
-    results: &mut Results,
+    results: &mut ResultCollector,
 ) -> Result<Result<(), String>, StateError> {
     let CatalogOp { verb, row } = op;
     if let CatalogRow::Service { service, .. } = row
@@ -149,7 +151,7 @@ fn change(
         }
         CatalogVerb::Set | CatalogVerb::Cas(_) | CatalogVerb::Get => {}
     }
-    if let Err(why) = set(w, index, row)? {
+    if let Err(why) = put_catalog_row(w, index, row)? {
         return Ok(Err(why));
     }
     if let Some(record) = w.tables.at(table).get(&w.txn, &key)? {
@@ -158,7 +160,7 @@ fn change(
     Ok(Ok(()))
 }
 
-fn set(w: &mut Writes<'_>, index: Index, row: &CatalogRow<'_>) -> Result<Result<(), String>, StateError> {
+fn put_catalog_row(w: &mut Writes<'_>, index: Index, row: &CatalogRow<'_>) -> Result<Result<(), String>, StateError> {
     let mut registration = Registration::default();
     match row {
         CatalogRow::Node(node) => registration.node = node.clone(),
@@ -171,7 +173,7 @@ fn set(w: &mut Writes<'_>, index: Index, row: &CatalogRow<'_>) -> Result<Result<
             registration.checks.push(check.clone());
         }
     }
-    if let Some(why) = refusal(&registration) {
+    if let Some(why) = invalid_reason(&registration) {
         return Ok(Err(why));
     }
     if !matches!(row, CatalogRow::Node(_))

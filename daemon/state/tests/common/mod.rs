@@ -33,7 +33,7 @@ impl TestStore {
 /// Returns every entry under a prefix.
 #[allow(dead_code, reason = "not every test lists")]
 pub(crate) fn list<'v>(view: &'v View, prefix: &[u8]) -> EntryList<'v> {
-    view.kv_list(prefix, ListLimit::NONE).unwrap().unwrap()
+    view.kv_list(prefix, ListLimit::UNLIMITED).unwrap().unwrap()
 }
 
 #[allow(dead_code, reason = "not every test encodes")]

@@ -6,10 +6,10 @@ use super::{
 };
 use crate::common::{TestStore, encoded, list};
 use konsul_state::{
-    AclMode, AclWrite, AdmitMember, Attribution, AuditEvent, Author, CatalogWrite, Check, Command, Event, FormCluster,
-    Index, JoinRole, KeepHistory, KvWrite, Loader, LockWrite, Outcome, PreparedQueryWrite, Record, Registration,
-    Restore, RetireMember, Session, SessionWrite, StagedEntry, Times, VERSION_OF_AGENTS, VERSION_OF_SESSIONS,
-    WriteRecord, stamp,
+    AclMode, AclWrite, AdmitMember, Attribution, AuditEvent, Author, CatalogWrite, Check, Command, CommandTimes, Event,
+    FormCluster, Index, JoinRole, KeepHistory, KvWrite, Loader, LockWrite, Outcome, PreparedQueryWrite, Record,
+    Registration, Restore, RetireMember, Session, SessionWrite, StagedEntry, VERSION_OF_AGENTS, VERSION_OF_SESSIONS,
+    WriteClusterRecord, prepend_times,
 };
 
 /// Returns a store with a record of every table and kind.
@@ -24,7 +24,7 @@ fn full_store() -> TestStore {
     let staged = StagedEntry { key: b"staged", value: b"value", flags: 9, create_index: 300, lock_index: 3 };
     node.apply(8, &Command::Restore(Restore::Stage { id: ID, entries: vec![staged] }));
     let mut batch = node.store.batch().unwrap();
-    batch.set_position(Index::new(9), b"log-9", Some(b"members")).unwrap();
+    batch.set_raft_position(Index::new(9), b"log-9", Some(b"members")).unwrap();
     batch.commit().unwrap();
     node
 }
@@ -39,7 +39,7 @@ fn cluster_store() -> TestStore {
     node.apply(6, &TOKEN_USE);
     node.apply(7, &TOKEN_REVOKE);
     node.apply(8, &Command::Audit(vec![AUDIT_EVENT, AuditEvent::default()]));
-    node.apply(9, &Command::Record(WriteRecord { key: b"ca", value: b"value", index: 0 }));
+    node.apply(9, &Command::Record(WriteClusterRecord { key: b"ca", value: b"value", index: 0 }));
     node
 }
 
@@ -63,7 +63,7 @@ fn catalog_store() -> TestStore {
         })),
         Command::Lock(LockWrite { key: b"a/c", session: *b"fedcba9876543210", ..LOCK }),
         Command::Session(SessionWrite::End { id: *b"fedcba9876543210", is_expired: false }),
-        Command::Event(Event { salt: [1; 8], name: "deploy", payload: b"v2", ..Event::default() }),
+        Command::Event(Event { random_id_prefix: [1; 8], name: "deploy", payload: b"v2", ..Event::default() }),
         Command::PreparedQuery(PreparedQueryWrite::Create(QUERY)),
     ])
 }
@@ -72,8 +72,8 @@ fn applied_in_turn(commands: &[Command<'_>]) -> TestStore {
     let store = TestStore::new();
     for (index, command) in (1..).zip(commands) {
         let mut batch = store.store.batch().unwrap();
-        let times = Times { wall_ms: 1_700_000_000_000, cluster_ms: 1_000 };
-        let outcome = batch.apply(Index::new(index), &stamp(times, &encoded(command))).unwrap();
+        let times = CommandTimes { wall_ms: 1_700_000_000_000, cluster_ms: 1_000 };
+        let outcome = batch.apply(Index::new(index), &prepend_times(times, &encoded(command))).unwrap();
         assert!(!matches!(outcome, Outcome::Refused(_)), "{command:?}: {outcome:?}");
         batch.commit().unwrap();
     }
@@ -114,8 +114,8 @@ fn records_of_format_1_load_and_read_as_they_were_written() {
     let (loaded, written) = (loaded.store.view().unwrap(), node.store.view().unwrap());
     assert_eq!(list(&loaded, b"").entries, list(&written, b"").entries);
     assert_eq!(list(&loaded, b"a/gone").index, Index::new(6));
-    assert_eq!(loaded.applied().unwrap(), Index::new(9));
-    assert_eq!(loaded.position().unwrap(), written.position().unwrap());
+    assert_eq!(loaded.applied_index().unwrap(), Index::new(9));
+    assert_eq!(loaded.raft_position().unwrap(), written.raft_position().unwrap());
     assert_eq!(loaded.cluster_id().unwrap(), Some(ID));
     assert_eq!(loaded.digest().unwrap(), written.digest().unwrap());
     let digest = "e1349b5baec7f0c4596a8d31f45409ecf14a303bb478db20326e37fbecc347f1";
@@ -135,7 +135,7 @@ fn records_of_the_cluster_load_and_read_as_they_were_written() {
     assert!(tokens[0].revoked.is_some() && tokens[0].uses.len() == 1);
     assert_eq!(loaded.audit(None, 99).unwrap(), written.audit(None, 99).unwrap());
     assert_eq!(loaded.audit(None, 99).unwrap().len(), 5);
-    assert_eq!(loaded.record(b"ca").unwrap(), Some((&b"value"[..], Index::new(9))));
+    assert_eq!(loaded.cluster_record(b"ca").unwrap(), Some((&b"value"[..], Index::new(9))));
     assert_eq!(loaded.digest().unwrap(), written.digest().unwrap());
     let digest = "f780d0c882bc3d6f7568520210f25fb80f36a25f97a02b3a050b6af52904795e";
     assert_eq!(loaded.digest().unwrap().to_string(), digest, "nodes compare digests across versions");
@@ -146,8 +146,8 @@ fn records_of_the_catalog_load_and_read_as_they_were_written() {
     let written = catalog_store();
     let loaded = loaded_from("v3-catalog-records.txt", &written);
     let (loaded, written) = (loaded.store.view().unwrap(), written.store.view().unwrap());
-    assert_eq!(loaded.host("n").unwrap(), written.host("n").unwrap());
-    assert_eq!(loaded.host("n").unwrap().services().unwrap()[0].value, service());
+    assert_eq!(loaded.host_rows("n").unwrap(), written.host_rows("n").unwrap());
+    assert_eq!(loaded.host_rows("n").unwrap().services().unwrap()[0].value, service());
     assert_eq!(loaded.events().unwrap(), written.events().unwrap());
     assert_eq!(loaded.events().unwrap()[0].value.payload, b"v2");
     assert_eq!(loaded.prepared_queries().unwrap(), written.prepared_queries().unwrap());
@@ -162,14 +162,14 @@ fn records_of_access_control_load_and_read_as_they_were_written() {
         Command::Acl(AclWrite::Mode(AclMode::On)),
         Command::Acl(AclWrite::Policy(POLICY)),
         Command::Acl(AclWrite::Role(acl_role())),
-        Command::Acl(AclWrite::Method(acl_method())),
-        Command::Acl(AclWrite::Binding(acl_binding())),
+        Command::Acl(AclWrite::AuthMethod(acl_method())),
+        Command::Acl(AclWrite::BindingRule(acl_binding())),
         Command::Acl(AclWrite::Bootstrap(acl_token())),
     ]);
     let loaded = loaded_from("v3-acl-records.txt", &written);
     let (loaded, written) = (loaded.store.view().unwrap(), written.store.view().unwrap());
     assert_eq!(loaded.acl_mode().unwrap(), AclMode::On);
-    assert!(loaded.acl_bootstrapped().unwrap().is_some());
+    assert!(loaded.acl_bootstrap_index().unwrap().is_some());
     assert_eq!(loaded.acl_tokens().unwrap(), written.acl_tokens().unwrap());
     assert_eq!(loaded.acl_methods().unwrap(), written.acl_methods().unwrap());
     assert_eq!(loaded.acl_bindings().unwrap(), written.acl_bindings().unwrap());
@@ -185,7 +185,7 @@ fn records_of_agents_load_and_read_as_they_were_written() {
     let written = applied_in_turn(&[form, token_create(JoinRole::Agent), TOKEN_USE]);
     let loaded = loaded_from("v4-agent-records.txt", &written);
     let (loaded, written) = (loaded.store.view().unwrap(), written.store.view().unwrap());
-    assert_eq!(loaded.agent_host("node-é").unwrap().unwrap().value.spki, [9; 32]);
+    assert_eq!(loaded.agent_host("node-é").unwrap().unwrap().value.spki_hash, [9; 32]);
     assert_eq!(loaded.agent_hosts().unwrap(), written.agent_hosts().unwrap());
     assert_eq!(loaded.digest().unwrap(), written.digest().unwrap());
 }
@@ -196,16 +196,24 @@ fn records_of_the_history_load_and_read_as_they_were_written() {
     let (old, new) = (set(b"old"), set(b"new"));
     let by = |author, command| Command::AclChecked {
         known: 300,
-        by: Some(Attribution { author, keep: KeepHistory::Usual }),
+        by: Some(Attribution { author, keep_history: KeepHistory::BestEffort }),
         command,
     };
     let form = Command::Form(FormCluster { cluster_id: ID, version: VERSION_OF_AGENTS });
-    let written = applied_in_turn(&[form, by(Author::Token(ID), &old), by(Author::Node("web7"), &new), FORGET_HISTORY]);
+    let written = applied_in_turn(&[
+        form,
+        by(Author::Token(ID), &old),
+        by(Author::AnonymousViaNode("web7"), &new),
+        FORGET_HISTORY,
+    ]);
     let loaded = loaded_from("v4-history-records.txt", &written);
     let (loaded, written) = (loaded.store.view().unwrap(), written.store.view().unwrap());
     assert_eq!(loaded.kv_history(b"a/b").unwrap(), written.kv_history(b"a/b").unwrap());
     let change = loaded.kv_history(b"a/b").unwrap()[0];
-    assert_eq!((change.written.author, change.old.unwrap().written.author), (Author::Node("web7"), Author::Token(ID)));
-    assert_eq!(loaded.kv_exclusion(b"vault/a", false).unwrap(), Some(&b"vault/"[..]));
+    assert_eq!(
+        (change.write_info.author, change.old.unwrap().write_info.author),
+        (Author::AnonymousViaNode("web7"), Author::Token(ID))
+    );
+    assert_eq!(loaded.kv_history_exclusion(b"vault/a", false).unwrap(), Some(&b"vault/"[..]));
     assert_eq!(loaded.digest().unwrap(), written.digest().unwrap());
 }

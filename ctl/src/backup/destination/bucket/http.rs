@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{StatusCode, http::response::Parts};
-use konsul_api::{error::causes, error::innermost};
+use konsul_api::{error::error_and_causes, error::root_cause_text};
 use object_store::{
     ClientOptions,
     client::{
@@ -75,7 +75,7 @@ impl HttpService for Service {
                 Err(HttpError::new(HttpErrorKind::Unknown, error))
             }
             Err(error) => {
-                self.connector.progress.report_retry(host, &innermost(&error));
+                self.connector.progress.report_retry(host, &root_cause_text(&error));
                 // An error of this kind is retried for every method.
                 Err(HttpError::new(HttpErrorKind::Request, error))
             }
@@ -103,7 +103,7 @@ impl UnsupportedFeature {
 
     /// Returns the cause of an error of the object store, if it is this one.
     pub(super) fn find_in(error: &object_store::Error) -> Option<&Self> {
-        causes(error).find_map(|error| error.downcast_ref())
+        error_and_causes(error).find_map(|error| error.downcast_ref())
     }
 }
 

@@ -15,7 +15,7 @@ use crate::{
     },
     path::Path as ApiPath,
 };
-use konsul_api::migration::{CheckState, Definitions};
+use konsul_api::migration::{CheckState, HostDefinitions};
 use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -122,7 +122,7 @@ impl Registrations {
         }
     }
 
-    pub(crate) fn from_konsul(rows: &Definitions) -> Self {
+    pub(crate) fn from_konsul(rows: &HostDefinitions) -> Self {
         let mut own = Self::default();
         for row in &rows.services {
             own.all.insert(
@@ -164,7 +164,7 @@ fn omit_empty_fields(mut body: Value) -> Value {
     body
 }
 
-pub(crate) async fn konsul_definitions(konsul: &Client) -> anyhow::Result<Definitions> {
+pub(crate) async fn konsul_definitions(konsul: &Client) -> anyhow::Result<HostDefinitions> {
     Ok(konsul.get("/v1/internal/migration/definitions").await?)
 }
 

@@ -17,7 +17,7 @@ use crate::{
         host::installation::Installation,
     },
 };
-use konsul_api::migration::Definitions;
+use konsul_api::migration::HostDefinitions;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -39,7 +39,7 @@ impl WriteBack {
         Ok(plan)
     }
 
-    fn plan(documents: &[Document], stored: AgentData, rows: &Definitions) -> Self {
+    fn plan(documents: &[Document], stored: AgentData, rows: &HostDefinitions) -> Self {
         let existing = Registrations::from_consul(stored);
         let mut plan = Self { existing, wanted: Registrations::from_konsul(rows), report: Report::default() };
         plan.omit_files(documents, rows);
@@ -65,7 +65,7 @@ impl WriteBack {
     }
 
     /// Omits what Consul's own files define, except for services whose tags clients may have changed.
-    fn omit_files(&mut self, documents: &[Document], rows: &Definitions) {
+    fn omit_files(&mut self, documents: &[Document], rows: &HostDefinitions) {
         let services = Registration::from_files(documents);
         let checks = definitions::blocks(documents, ["checks", "check"]);
         let checks: BTreeSet<&str> = checks.into_iter().map(definitions::name).collect();

@@ -1,7 +1,7 @@
 use super::*;
 use crate::mangled::fuzz;
 use crate::raft_types::{
-    CommittedLeaderId, Entry, EntryPayload, LeaderId, LogId, Membership, NodeInfo, Proposal, StoredMembership,
+    CommittedLeaderId, EncodedCommand, Entry, EntryPayload, LeaderId, LogId, Membership, NodeInfo, StoredMembership,
 };
 use proptest::collection::{btree_set, vec};
 use proptest::option;
@@ -20,7 +20,7 @@ fn votes() -> impl Strategy<Value = Vote> {
 
 fn memberships() -> impl Strategy<Value = Membership> {
     (btree_set(any::<u64>(), 1..5), ".{0,9}").prop_map(|(ids, name)| {
-        let info = NodeInfo { name, rpc: "10.0.0.1:8300".to_owned(), http: String::new() };
+        let info = NodeInfo { name, peer_address: "10.0.0.1:8300".to_owned(), http_url: String::new() };
         let nodes: BTreeMap<u64, NodeInfo> = ids.iter().map(|id| (*id, info.clone())).collect();
         Membership::new(vec![ids], nodes).unwrap()
     })
@@ -29,7 +29,7 @@ fn memberships() -> impl Strategy<Value = Membership> {
 fn payloads() -> impl Strategy<Value = EntryPayload> {
     prop_oneof![
         Just(EntryPayload::Blank),
-        vec(any::<u8>(), 0..300).prop_map(|bytes| EntryPayload::Normal(Proposal(bytes.into()))),
+        vec(any::<u8>(), 0..300).prop_map(|bytes| EntryPayload::Normal(EncodedCommand(bytes.into()))),
         memberships().prop_map(EntryPayload::Membership),
     ]
 }
@@ -82,14 +82,14 @@ proptest! {
         let mut out = Vec::new();
         prop_assert_eq!(put_append(&mut out, (&request, standing), usize::MAX), request.entries.len());
         let bytes = Bytes::from(out);
-        let (read, text) = append(&bytes).unwrap();
+        let (read, text) = decode_append(&bytes).unwrap();
         prop_assert_eq!(text, standing);
         prop_assert_eq!(read.vote, request.vote);
         prop_assert_eq!(read.prev_log_id, request.prev_log_id);
         prop_assert_eq!(read.leader_commit, request.leader_commit);
         prop_assert_eq!(&read.entries, &request.entries);
         for entry in &read.entries {
-            if let EntryPayload::Normal(Proposal(data)) = &entry.payload
+            if let EntryPayload::Normal(EncodedCommand(data)) = &entry.payload
                 && !data.is_empty()
             {
                 prop_assert!(bytes.as_ptr_range().contains(&data.as_ptr()));
@@ -106,7 +106,7 @@ proptest! {
         let count = put_append(&mut out, (&request, QuorumStatus::Acknowledged), bytes_max);
         prop_assert!(count >= request.entries.len().min(1));
         prop_assert!(count <= 1 || out.len() <= bytes_max);
-        prop_assert_eq!(&append(&out.into()).unwrap().0.entries, &request.entries[..count]);
+        prop_assert_eq!(&decode_append(&out.into()).unwrap().0.entries, &request.entries[..count]);
     }
 
     #[test]
@@ -114,32 +114,32 @@ proptest! {
         vote_value in votes(), last_log_id in option::of(log_ids()), flag: bool, to: u64, reply in transfer_responses(),
     ) {
         let request = VoteRequest { vote: vote_value, last_log_id, leadership_transfer: flag };
-        prop_assert_eq!(vote(&written(|out| put_vote(out, &request))).unwrap(), request);
+        prop_assert_eq!(decode_vote(&written(|out| put_vote(out, &request))).unwrap(), request);
         let response = VoteResponse { vote: vote_value, last_log_id, vote_granted: flag };
-        prop_assert_eq!(vote_response(&written(|out| put_vote_response(out, &response))).unwrap(), response);
+        prop_assert_eq!(decode_vote_response(&written(|out| put_vote_response(out, &response))).unwrap(), response);
         let request = TransferLeaderRequest::new(vote_value, to, last_log_id);
-        prop_assert_eq!(transfer(&written(|out| put_transfer(out, &request))).unwrap(), request);
-        prop_assert_eq!(transfer_response(&written(|out| put_transfer_response(out, &reply))).unwrap(), reply);
+        prop_assert_eq!(decode_transfer(&written(|out| put_transfer(out, &request))).unwrap(), request);
+        prop_assert_eq!(decode_transfer_response(&written(|out| put_transfer_response(out, &reply))).unwrap(), reply);
     }
 
     #[test]
     fn append_answers_and_snapshots_survive_the_wire(
         reply in append_responses(), vote in votes(), meta in metas(), len: u64, sha256: [u8; 32],
     ) {
-        prop_assert_eq!(append_response(&written(|out| put_append_response(out, &reply))).unwrap(), reply);
+        prop_assert_eq!(decode_append_response(&written(|out| put_append_response(out, &reply))).unwrap(), reply);
         let begin = SnapshotBegin { vote, meta, len, sha256 };
-        prop_assert_eq!(snapshot_begin(&written(|out| put_snapshot_begin(out, &begin))).unwrap(), begin);
+        prop_assert_eq!(decode_snapshot_begin(&written(|out| put_snapshot_begin(out, &begin))).unwrap(), begin);
         let reply = SnapshotResponse { vote };
-        prop_assert_eq!(snapshot_response(&written(|out| put_snapshot_response(out, &reply))).unwrap(), reply);
+        prop_assert_eq!(decode_snapshot_response(&written(|out| put_snapshot_response(out, &reply))).unwrap(), reply);
     }
 
     #[test]
     fn random_bytes_are_an_error_or_a_message_never_a_panic(mut bytes: Vec<u8>, right_version: bool) {
         if right_version && let Some(version) = bytes.first_mut() {
-            *version = VERSION;
+            *version = PAYLOAD_VERSION;
         }
-        let _ = (append_response(&bytes), vote(&bytes), vote_response(&bytes), transfer(&bytes), transfer_response(&bytes));
-        let _ = (snapshot_begin(&bytes), snapshot_response(&bytes), append(&bytes.into()));
+        let _ = (decode_append_response(&bytes), decode_vote(&bytes), decode_vote_response(&bytes), decode_transfer(&bytes), decode_transfer_response(&bytes));
+        let _ = (decode_snapshot_begin(&bytes), decode_snapshot_response(&bytes), decode_append(&bytes.into()));
     }
 }
 
@@ -167,26 +167,28 @@ fn an_append_uses_version_1_unless_its_leader_is_cut_off() {
 
 #[test]
 fn a_newer_version_is_distinguished_from_damage() {
-    let error = append_response(&[VERSION + 1, APPEND_SUCCESS]).unwrap_err();
-    assert!(matches!(error, DecodeError::Unknown { found: 2, known: 1, .. }), "{error}");
+    let error = decode_append_response(&[PAYLOAD_VERSION + 1, TAG_APPEND_SUCCESS]).unwrap_err();
+    assert!(matches!(error, DecodeError::Unknown { found: 2, known_max: 1, .. }), "{error}");
 }
 
 #[test]
 fn mangled_messages_of_peers_are_refused_without_a_panic() {
     let vote_value = Vote::new_committed(7, 1);
     let id = LogId::new(CommittedLeaderId { term: 7, node_id: 1 }, 300);
-    let info = NodeInfo { name: "n1".into(), rpc: "h:8300".into(), http: String::new() };
+    let info = NodeInfo { name: "n1".into(), peer_address: "h:8300".into(), http_url: String::new() };
     let membership = Membership::new(vec![[1].into()], BTreeMap::from([(1, info)])).unwrap();
-    let payloads =
-        [EntryPayload::Normal(Proposal(Bytes::from_static(b"command"))), EntryPayload::Membership(membership.clone())];
+    let payloads = [
+        EntryPayload::Normal(EncodedCommand(Bytes::from_static(b"command"))),
+        EntryPayload::Membership(membership.clone()),
+    ];
     let entries = payloads.map(|payload| Entry { log_id: id, payload }).to_vec();
     let request = AppendEntriesRequest { vote: vote_value, prev_log_id: Some(id), entries, leader_commit: Some(id) };
     let mut out = Vec::new();
     put_append(&mut out, (&request, QuorumStatus::CutOff), usize::MAX);
-    fuzz(&[out], |bytes| drop(append(&Bytes::copy_from_slice(bytes))));
+    fuzz(&[out], |bytes| drop(decode_append(&Bytes::copy_from_slice(bytes))));
     let meta = SnapshotMeta { last_log_id: Some(id), last_membership: StoredMembership::new(Some(id), membership) };
     let begin = SnapshotBegin { vote: vote_value, meta, len: 5, sha256: [7; 32] };
-    fuzz(&[written(|out| put_snapshot_begin(out, &begin))], |bytes| drop(snapshot_begin(bytes)));
+    fuzz(&[written(|out| put_snapshot_begin(out, &begin))], |bytes| drop(decode_snapshot_begin(bytes)));
     let ask = VoteRequest { vote: vote_value, last_log_id: Some(id), leadership_transfer: true };
     let reported = VoteResponse { vote: vote_value, last_log_id: Some(id), vote_granted: true };
     let hand_over = TransferLeaderRequest::new(vote_value, 2, Some(id));
@@ -198,7 +200,13 @@ fn mangled_messages_of_peers_are_refused_without_a_panic() {
         written(|out| put_snapshot_response(out, &SnapshotResponse { vote: vote_value })),
     ];
     fuzz(&samples, |bytes| {
-        let _ = (vote(bytes), vote_response(bytes), transfer(bytes), transfer_response(bytes), append_response(bytes));
-        drop(snapshot_response(bytes));
+        let _ = (
+            decode_vote(bytes),
+            decode_vote_response(bytes),
+            decode_transfer(bytes),
+            decode_transfer_response(bytes),
+            decode_append_response(bytes),
+        );
+        drop(decode_snapshot_response(bytes));
     });
 }

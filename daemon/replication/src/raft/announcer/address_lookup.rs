@@ -1,27 +1,28 @@
 //! Two members that moved at the same time cannot greet each other. Each of them learns the address of the other from a member that both
 //! have greeted. That address is only a hint: the handshake proves which member answers there.
 
-use super::super::messages::{Addresses, Request};
+use super::super::messages::{PeerAddresses, Request};
 use super::super::replica::{CallFailed, Peer, Replica};
 use super::RESPONSE_TIMEOUT;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 
 /// Returns the addresses at which this node connects to the other members.
-pub(in crate::raft) fn addresses_in_use(replica: &Replica) -> Addresses {
-    let others = replica.others().into_iter();
-    Addresses(others.map(|other| (other.id, replica.pool.address_of(other.id, &other.info))).collect())
+pub(in crate::raft) fn addresses_in_use(replica: &Replica) -> PeerAddresses {
+    let others = replica.other_members().into_iter();
+    PeerAddresses(others.map(|other| (other.id, replica.pool.address_of(other.id, &other.info))).collect())
 }
 
 /// Returns the members that do not answer this node, once for each other address that a member uses for them.
-pub(super) async fn lost_members(replica: &Replica) -> Vec<(Peer, String)> {
-    let others = replica.others();
-    let requested = others.iter().map(|other| replica.call::<Addresses>(other, &Request::Addresses, RESPONSE_TIMEOUT));
+pub(super) async fn look_up_silent_members(replica: &Replica) -> Vec<(Peer, String)> {
+    let others = replica.other_members();
+    let requested =
+        others.iter().map(|other| replica.call::<PeerAddresses>(other, &Request::PeerAddresses, RESPONSE_TIMEOUT));
     let (mut lost, mut hints) = (Vec::new(), BTreeSet::new());
     for (other, response) in others.iter().zip(join_all(requested).await) {
         match response {
-            Ok(Addresses(addresses)) => hints.extend(addresses),
-            Err(CallFailed::Call(_)) => lost.push(other),
+            Ok(PeerAddresses(addresses)) => hints.extend(addresses),
+            Err(CallFailed::Transport(_)) => lost.push(other),
             Err(CallFailed::Decode(_) | CallFailed::Refused(_)) => {}
         }
     }

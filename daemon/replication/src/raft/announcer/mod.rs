@@ -17,13 +17,13 @@ pub use process::DuplicateProcess;
 
 use super::members::RequestingMember;
 use super::membership::{Change, ChangeError, Membership};
-use super::messages::{MemberStanding, PeerResponse, PeerResult, ProcessId, Refusal, Request};
+use super::messages::{MembershipStatus, PeerResponse, PeerResult, ProcessRunId, Refusal, Request};
 use super::replica::{Peer, Replica};
 use crate::peer::{CallError, ConnectError, HandshakeError, NotSentReason, RefusedCode};
 use crate::raft_types::NodeInfo;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use process::Processes;
+use process::MemberProcesses;
 use rand::RngExt;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -35,8 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which the node checks whether its new address is in the membership, which takes one log entry.
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The pause between two rounds of greetings, which doubles from the minimum to the maximum.
-const GREET_BACKOFF_MIN: Duration = Duration::from_millis(250);
-const GREET_BACKOFF_MAX: Duration = Duration::from_secs(5);
+const ANNOUNCE_BACKOFF_MIN: Duration = Duration::from_millis(250);
+const ANNOUNCE_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The maximum pause of a node that is leaving, because that change takes only a few round trips.
 const LEAVING_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Time limit of one greeting. The receiver may first have to check whether this node also runs elsewhere.
@@ -44,7 +44,7 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason for greeting the other members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum GreetReason {
+enum AnnounceReason {
     Moved,
     Leaderless,
     Leaving,
@@ -56,10 +56,10 @@ pub struct Announcer {
     replica: Arc<Replica>,
     membership: Membership,
     /// The addresses of members in the configuration of this node, by member name.
-    address_hints: Arc<HashMap<String, String>>,
-    processes: Arc<Processes>,
+    address_hints_by_name: Arc<HashMap<String, String>>,
+    processes: Arc<MemberProcesses>,
     /// The last address of this node about which the log says that a member has refused it.
-    refused_address: Arc<Mutex<String>>,
+    last_refused_address: Arc<Mutex<String>>,
 }
 
 impl Announcer {
@@ -67,47 +67,48 @@ impl Announcer {
         Announcer {
             replica,
             membership,
-            address_hints: Arc::new(hints),
+            address_hints_by_name: Arc::new(hints),
             processes: Arc::default(),
-            refused_address: Arc::default(),
+            last_refused_address: Arc::default(),
         }
     }
 
     /// Waits until a member reports that the cluster was recovered and continued without this node. From then on this node neither votes
     /// nor answers.
-    pub(super) async fn depart_when_left_behind(self) {
+    pub(super) async fn depart_on_outdated_epoch(self) {
         let why = tokio::select! {
             () = self.replica.tasks.stop.cancelled() => return,
-            why = self.replica.pool.left_behind() => why,
+            why = self.replica.pool.until_epoch_outdated() => why,
         };
         tracing::error!(%why, "the cluster continued without this node, which stops; its data is kept");
-        self.replica.participation.set_left_behind();
+        self.replica.participation.set_excluded_by_recovery();
         self.replica.depart(why);
     }
 
     /// Greets every other member once.
-    pub(super) async fn greet_all_once(&self) {
-        self.greet_all(GreetReason::Leaderless).await;
+    pub(super) async fn announce_to_all_once(&self) {
+        self.announce_to_all(AnnounceReason::Leaderless).await;
     }
 
     /// Greets the other members whenever there is a reason, as long as the node runs.
     pub(super) async fn run(self) {
         let mut state = self.replica.watches().subscribe_cluster();
-        let mut pause = GREET_BACKOFF_MIN;
+        let mut pause = ANNOUNCE_BACKOFF_MIN;
         loop {
-            let wait = match self.reason_to_greet() {
+            let wait = match self.reason_to_announce() {
                 Some(why) => {
-                    self.greet_all(why).await;
-                    if why != GreetReason::Leaving {
-                        Box::pin(self.greet_lost_members()).await;
+                    self.announce_to_all(why).await;
+                    if why != AnnounceReason::Leaving {
+                        Box::pin(self.announce_to_silent_members()).await;
                     }
                     let jittered = pause.mul_f64(rand::rng().random_range(0.75..1.25));
-                    let longest = if why == GreetReason::Leaving { LEAVING_BACKOFF_MAX } else { GREET_BACKOFF_MAX };
+                    let longest =
+                        if why == AnnounceReason::Leaving { LEAVING_BACKOFF_MAX } else { ANNOUNCE_BACKOFF_MAX };
                     pause = (pause * 2).min(longest);
                     jittered
                 }
                 None => {
-                    pause = GREET_BACKOFF_MIN;
+                    pause = ANNOUNCE_BACKOFF_MIN;
                     POLL_INTERVAL
                 }
             };
@@ -115,25 +116,25 @@ impl Announcer {
                 () = self.replica.tasks.stop.cancelled() => return,
                 () = tokio::time::sleep(wait) => {}
                 // The change may be the retirement of this node, so the next greeting is sent without a long pause.
-                _ = state.changed() => pause = GREET_BACKOFF_MIN,
+                _ = state.changed() => pause = ANNOUNCE_BACKOFF_MIN,
             }
         }
     }
 
-    fn reason_to_greet(&self) -> Option<GreetReason> {
+    fn reason_to_announce(&self) -> Option<AnnounceReason> {
         if self.replica.participation.has_departed() {
             return None;
         }
         let myself = self.replica.identity.node_id;
         match self.replica.state().view().and_then(|view| view.is_retired(myself)) {
-            Ok(true) => return Some(GreetReason::Leaving),
+            Ok(true) => return Some(AnnounceReason::Leaving),
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot read whether this node was removed"),
         }
         if self.member_info(myself).is_some_and(|stated| stated != self.replica.info()) {
-            return Some(GreetReason::Moved);
+            return Some(AnnounceReason::Moved);
         }
-        self.replica.is_leaderless().then_some(GreetReason::Leaderless)
+        self.replica.is_leaderless().then_some(AnnounceReason::Leaderless)
     }
 
     /// Returns the name and the addresses that the membership has for this member.
@@ -145,7 +146,7 @@ impl Announcer {
     /// within `limit`. Then the previous address stays in use.
     pub async fn change_address(&self, rpc: &str, limit: Duration) -> bool {
         let before = self.replica.info();
-        let info = NodeInfo { rpc: rpc.to_owned(), ..before.clone() };
+        let info = NodeInfo { peer_address: rpc.to_owned(), ..before.clone() };
         self.replica.info.store(Arc::new(info.clone()));
         let is_written = tokio::time::timeout(limit, self.until_in_membership(&info)).await.is_ok();
         if !is_written {
@@ -155,9 +156,9 @@ impl Announcer {
     }
 
     /// Announces a new address of this node. The announcement is repeated until the membership has that address.
-    pub async fn move_to(&self, rpc: &str) {
-        self.replica.info.store(Arc::new(NodeInfo { rpc: rpc.to_owned(), ..self.replica.info() }));
-        self.greet_all(GreetReason::Moved).await;
+    pub async fn announce_new_address(&self, rpc: &str) {
+        self.replica.info.store(Arc::new(NodeInfo { peer_address: rpc.to_owned(), ..self.replica.info() }));
+        self.announce_to_all(AnnounceReason::Moved).await;
     }
 
     /// Waits until the membership has this information about this node, or the node is stopping.
@@ -165,141 +166,145 @@ impl Announcer {
         let myself = self.replica.identity.node_id;
         while self.member_info(myself).as_ref() != Some(info) && !self.replica.tasks.stop.is_cancelled() {
             if self.replica.leading_term().is_some() {
-                self.write_address(myself, info.clone()).await;
+                self.write_member_address(myself, info.clone()).await;
             }
             tokio::time::sleep(ADDRESS_POLL_INTERVAL).await;
         }
     }
 
-    async fn greet_all(&self, why: GreetReason) {
+    async fn announce_to_all(&self, why: AnnounceReason) {
         let myself = self.replica.identity.node_id;
         let info = self.replica.info();
         let members = self.replica.status().members;
         // A leader writes its own address as soon as another member has reached it there. The only voter cannot wait for that.
-        let mut is_unwritten = why == GreetReason::Moved && self.replica.leading_term().is_some();
-        if is_unwritten && members.iter().all(|member| member.peer.id == myself || !member.voter) {
-            self.write_address(myself, info).await;
+        let mut is_unwritten = why == AnnounceReason::Moved && self.replica.leading_term().is_some();
+        if is_unwritten && members.iter().all(|member| member.peer.id == myself || !member.is_voter) {
+            self.write_member_address(myself, info).await;
             return;
         }
         let mut greetings = JoinSet::new();
         for other in members.into_iter().map(|member| member.peer).filter(|other| other.id != myself) {
-            let elsewhere = self.address_hints.get(&other.info.name).filter(|rpc| **rpc != other.info.rpc).cloned();
+            let elsewhere = self
+                .address_hints_by_name
+                .get(&other.info.name)
+                .filter(|rpc| **rpc != other.info.peer_address)
+                .cloned();
             let (this, target) = (self.clone(), other.clone());
-            greetings.spawn(async move { this.greet(target, None).await });
+            greetings.spawn(async move { this.announce_to(target, None).await });
             if let Some(address) = elsewhere {
                 let this = self.clone();
-                greetings.spawn(async move { this.greet(other, Some(address)).await });
+                greetings.spawn(async move { this.announce_to(other, Some(address)).await });
             }
         }
         while let Some(greeted) = greetings.join_next().await {
             let Ok(Some((by, standing))) = greeted else { continue };
-            if self.handle_standing(&by, standing) {
+            if self.handle_reported_status(&by, standing) {
                 return;
             }
-            if standing == MemberStanding::Member && std::mem::take(&mut is_unwritten) {
-                self.write_address(myself, info.clone()).await;
+            if standing == MembershipStatus::Member && std::mem::take(&mut is_unwritten) {
+                self.write_member_address(myself, info.clone()).await;
             }
         }
     }
 
     /// Greets the members that do not answer, at the addresses that the others use for them.
-    async fn greet_lost_members(&self) {
-        let lost = address_lookup::lost_members(&self.replica).await;
-        let greetings = lost.into_iter().map(|(member, address)| self.greet(member, Some(address)));
+    async fn announce_to_silent_members(&self) {
+        let lost = address_lookup::look_up_silent_members(&self.replica).await;
+        let greetings = lost.into_iter().map(|(member, address)| self.announce_to(member, Some(address)));
         for (by, standing) in join_all(greetings).await.into_iter().flatten() {
-            self.handle_standing(&by, standing);
+            self.handle_reported_status(&by, standing);
         }
     }
 
     /// Handles what another member reports about this node. Returns whether that is final, so that this node departs.
-    pub(super) fn handle_standing(&self, by: &str, standing: MemberStanding) -> bool {
+    pub(super) fn handle_reported_status(&self, by: &str, standing: MembershipStatus) -> bool {
         match standing {
-            MemberStanding::Member | MemberStanding::Unknown => return false,
-            MemberStanding::Removed => {
+            MembershipStatus::Member | MembershipStatus::Unknown => return false,
+            MembershipStatus::Removed => {
                 let (myself, name) = (self.replica.identity.node_id, &self.replica.identity.name);
                 self.replica.depart(format!("node {myself} ({name}) was removed from the cluster, as {by} reports"));
             }
-            MemberStanding::Duplicate => self.depart_as_duplicate(by),
+            MembershipStatus::Duplicate => self.depart_as_duplicate(by),
         }
         true
     }
 
     /// Returns the greeting, which names this node, its process and its address.
-    pub(super) fn greeting(&self) -> Bytes {
-        Bytes::from(Request::Greet { info: self.replica.info(), process: Some(self.process()) }.encode())
+    pub(super) fn encode_announcement(&self) -> Bytes {
+        Bytes::from(Request::Announce { info: self.replica.info(), run_id: Some(self.own_process_id()) }.encode())
     }
 
     /// Greets one member. `at` is an address other than the known one, which is tried over a separate connection.
-    async fn greet(&self, other: Peer, at: Option<String>) -> Option<(String, MemberStanding)> {
-        let request = self.greeting();
+    async fn announce_to(&self, other: Peer, at: Option<String>) -> Option<(String, MembershipStatus)> {
+        let request = self.encode_announcement();
         let response = match &at {
             None => self.replica.pool.call(other.id, &other.info, request, RESPONSE_TIMEOUT).await,
             Some(address) => {
-                let info = NodeInfo { rpc: address.clone(), ..other.info.clone() };
-                self.replica.pool.call_dedicated(other.id, &info, request, RESPONSE_TIMEOUT).await
+                let info = NodeInfo { peer_address: address.clone(), ..other.info.clone() };
+                self.replica.pool.call_on_new_connection(other.id, &info, request, RESPONSE_TIMEOUT).await
             }
         };
         let name = other.info.name;
         let response = match response {
             Ok(response) => response,
-            Err(error) if is_refused_as_gone(&error) => return Some((name, MemberStanding::Removed)),
+            Err(error) if is_refused_as_removed(&error) => return Some((name, MembershipStatus::Removed)),
             Err(error) => {
                 tracing::debug!(peer = %name, %error, "cannot announce this node to a member");
                 return None;
             }
         };
         if let Some(address) = at
-            && self.replica.pool.record_address(other.id, &address)
+            && self.replica.pool.record_announced_address(other.id, &address)
         {
             tracing::info!(node = other.id, %name, %address, "found a member at another address");
         }
-        if let Ok(Err(Refusal::Unreadable(why))) = PeerResult::<MemberStanding>::decode(&response) {
+        if let Ok(Err(Refusal::UnreadableRequest(why))) = PeerResult::<MembershipStatus>::decode(&response) {
             self.log_refusal(&name, &why);
         }
-        standing(&response).map(|standing| (name, standing))
+        decode_reported_status(&response).map(|standing| (name, standing))
     }
 
     /// Answers a member that announces its address.
-    pub(super) async fn handle_greeting(
+    pub(super) async fn handle_announcement(
         &self,
         from: RequestingMember,
         info: NodeInfo,
-        process: Option<ProcessId>,
-    ) -> PeerResult<MemberStanding> {
+        process: Option<ProcessRunId>,
+    ) -> PeerResult<MembershipStatus> {
         let id = from.node_id;
         match self.replica.is_removed(id) {
-            Ok(true) => return Ok(MemberStanding::Removed),
+            Ok(true) => return Ok(MembershipStatus::Removed),
             Ok(false) => {}
-            Err(error) => return Err(Refusal::Unreadable(error.to_string())),
+            Err(error) => return Err(Refusal::UnreadableRequest(error.to_string())),
         }
-        let Some(member) = self.replica.peer(id) else { return Ok(MemberStanding::Unknown) };
+        let Some(member) = self.replica.peer(id) else { return Ok(MembershipStatus::Unknown) };
         let seat = async {
             let Some(process) = process else { return true };
-            self.accept_process(&member, process, &info.rpc).await
+            self.accept_process(&member, process, &info.peer_address).await
         };
         // One after the other, the two could take longer than the sender waits.
         let (has_seat, reached) = tokio::join!(seat, self.verify_address(&member, &info));
         if !has_seat {
-            return Ok(MemberStanding::Duplicate);
+            return Ok(MembershipStatus::Duplicate);
         }
         // Every released version decodes this refusal, and repeats its greeting after it.
-        reached.map_err(Refusal::Unreadable)?;
+        reached.map_err(Refusal::UnreadableRequest)?;
         let stated = member.info;
         // A new name is accepted only from a node that has proven its id.
         let is_renamed = from.is_id_certified && from.name == info.name;
         if stated.name == info.name || is_renamed {
-            self.replica.pool.record_address(id, &info.rpc);
+            self.replica.pool.record_announced_address(id, &info.peer_address);
             if stated != info && self.replica.leading_term().is_some() {
                 let this = self.clone();
-                self.replica.tasks.spawn(async move { this.write_address(id, info).await });
+                self.replica.tasks.spawn(async move { this.write_member_address(id, info).await });
             }
         }
-        Ok(MemberStanding::Member)
+        Ok(MembershipStatus::Member)
     }
 
     /// Writes the announced name and addresses of a member into the membership, as the leader.
-    async fn write_address(&self, id: u64, info: NodeInfo) {
-        let Some(_turn) = self.membership.change_permit().await else { return };
+    async fn write_member_address(&self, id: u64, info: NodeInfo) {
+        let Some(_turn) = self.membership.acquire_change_permit().await else { return };
         let seen = match self.membership.leader_view() {
             Ok(Some(seen)) => seen,
             Ok(None) => return,
@@ -310,7 +315,7 @@ impl Announcer {
         };
         // A repeated announcement is written only once. An unfinished change is completed first, by autopilot.
         let news = seen.member(id).is_some_and(|member| member.peer.info != info);
-        if !news || seen.joint || !seen.is_committed {
+        if !news || seen.is_joint_config || !seen.is_committed {
             return;
         }
         // Autopilot treats a newer member of the same name as the replacement of the older one.
@@ -327,10 +332,10 @@ impl Announcer {
             );
             return;
         }
-        let (name, rpc, http) = (info.name.clone(), info.rpc.clone(), info.http.clone());
+        let (name, rpc, http) = (info.name.clone(), info.peer_address.clone(), info.http_url.clone());
         match self.membership.apply_change(&seen, &Change::Move { id, info }).await {
             Ok(()) => tracing::info!(node = id, %name, %rpc, %http, "the address or name of a member has changed"),
-            Err(ChangeError::NotLeader | ChangeError::Overtaken) => {}
+            Err(ChangeError::NotLeader | ChangeError::ConcurrentChange) => {}
             Err(error) => {
                 tracing::warn!(node = id, %error, "the new address of a member was not recorded; the member announces \
                                                    it again")
@@ -340,14 +345,14 @@ impl Announcer {
 }
 
 /// Returns the standing from the response to a greeting.
-fn standing(response: &[u8]) -> Option<MemberStanding> {
+fn decode_reported_status(response: &[u8]) -> Option<MembershipStatus> {
     PeerResult::decode(response).ok()?.ok()
 }
 
-pub(super) fn is_refused_as_gone(error: &CallError) -> bool {
+pub(super) fn is_refused_as_removed(error: &CallError) -> bool {
     let CallError::NotSent { reason: NotSentReason::Connect(error), .. } = error else { return false };
-    let ConnectError::Handshake { source: HandshakeError::Refused { code, .. }, .. } = error.as_ref() else {
+    let ConnectError::Handshake { source: HandshakeError::RefusedByPeer { code, .. }, .. } = error.as_ref() else {
         return false;
     };
-    *code == RefusedCode::Retired
+    *code == RefusedCode::NodeIdRetired
 }

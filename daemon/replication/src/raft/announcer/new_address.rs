@@ -6,7 +6,7 @@ use super::super::replica::Peer;
 use super::Announcer;
 use crate::raft_types::NodeInfo;
 use bytes::Bytes;
-use konsul_api::error::innermost;
+use konsul_api::error::root_cause_text;
 use konsul_api::sync::lock;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Announcer {
     /// Returns the addresses at which other members answer this node now.
-    pub async fn reached_addresses(&self) -> Vec<String> {
+    pub async fn reachable_member_addresses(&self) -> Vec<String> {
         let reached = reachability(&self.replica).await.into_iter().filter(|(_, response)| response.is_ok());
         let members = reached.filter_map(|(id, _)| self.replica.peer(id));
         members.map(|member| self.replica.pool.address_of(member.id, &member.info)).collect()
@@ -24,23 +24,27 @@ impl Announcer {
     /// Checks that a member answers at the address that it announces, unless this node already uses that address.
     pub(super) async fn verify_address(&self, member: &Peer, announced: &NodeInfo) -> Result<(), String> {
         let pool = &self.replica.pool;
-        if pool.address_of(member.id, &member.info) == announced.rpc {
+        if pool.address_of(member.id, &member.info) == announced.peer_address {
             return Ok(());
         }
         // The handshake proves which node answers, so any response suffices.
         // Boxed because this future is large, and would become part of that of every request of a member.
-        let response =
-            Box::pin(pool.call_dedicated(member.id, announced, Bytes::from(Request::Process.encode()), PROBE_TIMEOUT))
-                .await;
-        response
-            .map(drop)
-            .map_err(|error| format!("cannot reach this node at {}: {}", announced.rpc, innermost(&error)))
+        let response = Box::pin(pool.call_on_new_connection(
+            member.id,
+            announced,
+            Bytes::from(Request::ProcessRunId.encode()),
+            PROBE_TIMEOUT,
+        ))
+        .await;
+        response.map(drop).map_err(|error| {
+            format!("cannot reach this node at {}: {}", announced.peer_address, root_cause_text(&error))
+        })
     }
 
     /// Logs that a member has refused the greeting of this node, once for each address.
     pub(super) fn log_refusal(&self, by: &str, why: &str) {
-        let rpc = self.replica.info().rpc;
-        if std::mem::replace(&mut *lock(&self.refused_address), rpc.clone()) != rpc {
+        let rpc = self.replica.info().peer_address;
+        if std::mem::replace(&mut *lock(&self.last_refused_address), rpc.clone()) != rpc {
             tracing::warn!(
                 peer = by,
                 why,

@@ -6,7 +6,7 @@
 //! stays accepted, and the new one is rejected and stops. If no process answers, the member has moved or was restarted, and the new process
 //! is accepted.
 
-use super::super::messages::{ProcessId, Refusal, Request};
+use super::super::messages::{ProcessRunId, Refusal, Request};
 use super::super::replica::{CallFailed, Peer};
 use super::Announcer;
 use crate::telemetry::events;
@@ -27,87 +27,97 @@ pub struct DuplicateProcess {
     pub id: u64,
     pub name: String,
     /// The address at which the second process claims to listen.
-    pub rpc: String,
+    pub rpc_address: String,
     /// The address at which the first process answers.
-    pub first_rpc: String,
+    pub original_rpc_address: String,
 }
 
 /// The process number of this node, and those of the other members.
-pub(super) struct Processes {
-    own: ProcessId,
+pub(super) struct MemberProcesses {
+    own_id: ProcessRunId,
     /// The process that is accepted as each member, as far as it was checked.
-    accepted: Mutex<HashMap<u64, ProcessId>>,
+    accepted_by_node: Mutex<HashMap<u64, ProcessRunId>>,
     /// The last process that was rejected.
     last_duplicate: watch::Sender<Option<DuplicateProcess>>,
     /// Whether this process itself was rejected.
-    is_rejected: AtomicBool,
+    is_own_process_rejected: AtomicBool,
 }
 
-impl Default for Processes {
-    fn default() -> Processes {
-        let (accepted, last_duplicate) = (Mutex::default(), watch::Sender::new(None));
-        Processes { own: ProcessId::random(), accepted, last_duplicate, is_rejected: AtomicBool::new(false) }
+impl Default for MemberProcesses {
+    fn default() -> MemberProcesses {
+        let (accepted_by_node, last_duplicate) = (Mutex::default(), watch::Sender::new(None));
+        MemberProcesses {
+            own_id: ProcessRunId::random(),
+            accepted_by_node,
+            last_duplicate,
+            is_own_process_rejected: AtomicBool::new(false),
+        }
     }
 }
 
 impl Announcer {
-    pub(in crate::raft) fn process(&self) -> ProcessId {
-        self.processes.own
+    pub(in crate::raft) fn own_process_id(&self) -> ProcessRunId {
+        self.processes.own_id
     }
 
     /// Follows the processes that this node rejects because another one with the same identity runs.
-    pub fn duplicate_processes(&self) -> watch::Receiver<Option<DuplicateProcess>> {
+    pub fn watch_duplicate_processes(&self) -> watch::Receiver<Option<DuplicateProcess>> {
         self.processes.last_duplicate.subscribe()
     }
 
     /// Whether this node departs because another process with its identity runs.
     pub fn is_duplicate_process(&self) -> bool {
-        self.processes.is_rejected.load(Ordering::SeqCst)
+        self.processes.is_own_process_rejected.load(Ordering::SeqCst)
     }
 
     /// Makes this node depart, because a member reported another process with the same identity.
     pub(super) fn depart_as_duplicate(&self, by: &str) {
-        self.processes.is_rejected.store(true, Ordering::SeqCst);
+        self.processes.is_own_process_rejected.store(true, Ordering::SeqCst);
         let identity = &self.replica.identity;
         let (id, name) = (identity.node_id, &identity.name);
-        let at = self.replica.peer(id).map(|peer| format!(" at {}", peer.info.rpc)).unwrap_or_default();
+        let at = self.replica.peer(id).map(|peer| format!(" at {}", peer.info.peer_address)).unwrap_or_default();
         self.replica
             .depart(format!("another process with the identity of node {id} ({name}) is running{at}, as {by} reports"));
     }
 
     /// Whether this process may act as that member, which claims to listen at `rpc`.
-    pub(super) async fn accept_process(&self, member: &Peer, process: ProcessId, rpc: &str) -> bool {
+    pub(super) async fn accept_process(&self, member: &Peer, process: ProcessRunId, rpc: &str) -> bool {
         let processes = &self.processes;
-        let seated = |id| lock(&processes.accepted).get(&id).copied();
+        let seated = |id| lock(&processes.accepted_by_node).get(&id).copied();
         if seated(member.id) == Some(process) {
             return true;
         }
-        let first = self.process_of(member).await;
+        let first = self.fetch_process_id(member).await;
         if first.is_none_or(|first| first == process) {
-            let mut seated = lock(&processes.accepted);
+            let mut seated = lock(&processes.accepted_by_node);
             seated.insert(member.id, process);
             return true;
         }
-        let (id, name, first_rpc) = (member.id, member.info.name.clone(), member.info.rpc.clone());
+        let (id, name, original_rpc_address) = (member.id, member.info.name.clone(), member.info.peer_address.clone());
         tracing::error!(
             message_id = events::DUPLICATE_PROCESS,
             node = id,
             name,
             from = rpc,
-            peer = first_rpc,
+            peer = original_rpc_address,
             "rejected a second process with the identity of a member; was its disk copied?"
         );
         self.replica.metrics.duplicate_processes.inc();
-        processes.last_duplicate.send_replace(Some(DuplicateProcess { id, name, rpc: rpc.to_owned(), first_rpc }));
+        processes.last_duplicate.send_replace(Some(DuplicateProcess {
+            id,
+            name,
+            rpc_address: rpc.to_owned(),
+            original_rpc_address,
+        }));
         false
     }
 
     /// Returns the process that answers at the known address of the member. For an earlier release, which has no process number, it returns
     /// zero.
-    async fn process_of(&self, member: &Peer) -> Option<ProcessId> {
-        match self.replica.call(member, &Request::Process, RESPONSE_TIMEOUT).await {
+    async fn fetch_process_id(&self, member: &Peer) -> Option<ProcessRunId> {
+        match self.replica.call(member, &Request::ProcessRunId, RESPONSE_TIMEOUT).await {
             Ok(process) => Some(process),
-            Err(CallFailed::Refused(Refusal::Unreadable(_))) => Some(ProcessId(0)),
+            Err(CallFailed::Refused(Refusal::UnreadableRequest(_))) => Some(ProcessRunId(0)),
             // The process at that address may be starting, and is not a member yet.
             Err(_) => None,
         }

@@ -6,9 +6,9 @@
 //!
 //! A node whose disk was restored to an older state is fenced as well (see `disks`), and acknowledges nothing either.
 
-use super::super::messages::{FenceStatus, MemberReport, Verdict};
+use super::super::messages::{FenceStatus, MajorityDigest, MemberReport};
 use super::super::replica::Role;
-use super::StateComparison;
+use super::StateComparer;
 use crate::durable::DurableError;
 use crate::storage::Fence;
 use crate::telemetry::{chain, events};
@@ -19,21 +19,21 @@ use std::time::Duration;
 /// Interval between attempts to transfer leadership to another node.
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-impl StateComparison {
+impl StateComparer {
     /// Returns the report of this node about its state and its binary.
     pub fn own_report(&self) -> MemberReport {
-        let fence = match (self.replica.is_fenced(), self.progress.wants_recheck.load(Ordering::SeqCst)) {
+        let fence = match (self.replica.is_fenced(), self.runs.needs_fence_recheck.load(Ordering::SeqCst)) {
             (false, _) => FenceStatus::Unfenced,
             (true, false) => FenceStatus::Fenced,
             (true, true) => FenceStatus::WantsRecheck,
         };
         MemberReport {
             binary_version: env!("CARGO_PKG_VERSION").to_owned(),
-            versions: (VERSION_MIN, VERSION_MAX),
+            supported_versions: (VERSION_MIN, VERSION_MAX),
             digest: self.replica.state().newest_digest(),
             fence,
-            has_space: Some(self.replica.space.disk_full().is_none()),
-            speed: Some(self.replica.disk().speed()),
+            has_space: Some(self.replica.space.disk_full_reason().is_none()),
+            disk_speed: Some(self.replica.disk_meter().speed()),
             progress: Some(self.replica.progress()),
         }
     }
@@ -41,13 +41,13 @@ impl StateComparison {
     /// Compares the digest of this node with that of the majority, which the leader sends. A node with a different digest is fenced; a
     /// fenced node with the same digest is released. Without a digest of this check point nothing changes. Returns whether this node is
     /// fenced afterwards.
-    pub(in crate::raft) async fn apply_verdict(&self, verdict: &Verdict) -> bool {
+    pub(in crate::raft) async fn apply_majority_digest(&self, verdict: &MajorityDigest) -> bool {
         let Some(mine) = self.replica.state().newest_digest().filter(|mine| mine.index == verdict.check_point.index)
         else {
             return self.replica.is_fenced();
         };
-        self.progress.wants_recheck.store(false, Ordering::SeqCst);
-        match (mine.digest == verdict.check_point.digest, self.replica.storage.fence.is_up()) {
+        self.runs.needs_fence_recheck.store(false, Ordering::SeqCst);
+        match (mine.digest == verdict.check_point.digest, self.replica.storage.fence.is_fenced()) {
             (true, true) => self.clear_fence().await,
             (false, false) => self.raise_fence(verdict).await,
             (true, false) | (false, true) => {}
@@ -55,8 +55,8 @@ impl StateComparison {
         self.replica.is_fenced()
     }
 
-    async fn raise_fence(&self, verdict: &Verdict) {
-        let Verdict { check_point, agreeing: agree, voters } = verdict;
+    async fn raise_fence(&self, verdict: &MajorityDigest) {
+        let MajorityDigest { check_point, agreeing_voters: agree, voter_count: voters } = verdict;
         let why = format!(
             "at log index {}, the state of this node differs from that of {agree} of {voters} voters; it answers no \
              clients until its state is correct again: see the runbook corrupted-storage",
@@ -105,7 +105,7 @@ impl StateComparison {
     async fn step_down_while_fenced(self) {
         while self.replica.is_fenced() && self.replica.role() == Role::Leader && !self.replica.tasks.stop.is_cancelled()
         {
-            self.membership.hand_over().await;
+            self.membership.hand_over_leadership().await;
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
                 () = tokio::time::sleep(TRANSFER_RETRY_INTERVAL) => {}

@@ -10,8 +10,8 @@ mod fence;
 use super::members::failure_cause;
 use super::membership::Membership;
 use super::messages::{
-    Comparison, FenceStatus, Fenced, MemberDigest, MemberReport, NotCommitted, NotCompared, PeerResult, Refusal,
-    Request, Verdict,
+    ComparisonResult, FenceStatus, IsFenced, MajorityDigest, MemberDigest, MemberReport, NotCommitted, NotCompared,
+    PeerResult, Refusal, Request,
 };
 use super::proposer::{AttemptResult, Proposer};
 use super::replica::{CallFailed, Peer, Replica};
@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A member that never answers is given up after this time.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time in which a member must apply the log up to the check point and read its state.
-const COLLECT_TIMEOUT: Duration = Duration::from_secs(60);
+const COLLECT_DIGESTS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason why the states were not compared.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -47,9 +47,9 @@ pub enum CompareError {
         "the cluster is at version {version}, states can be compared from version {VERSION_OF_CHECK_POINTS} on; see \
          `konsulctl upgrade status`"
     )]
-    Version { version: u32 },
+    ClusterVersionTooOld { version: u32 },
     #[error("the check point was not written: {0}")]
-    Propose(NotCommitted),
+    WriteCheckPoint(NotCommitted),
     #[error("{0}")]
     Failed(String),
 }
@@ -58,20 +58,20 @@ pub enum CompareError {
 #[derive(Debug, Clone)]
 struct PolledMember {
     peer: Peer,
-    voter: bool,
+    is_voter: bool,
     /// `None` if the member has not reported a digest yet.
     digest: Option<Result<Digest, String>>,
     fence: FenceStatus,
     /// The reason to report if the member is given up without a digest.
-    missing_reason: String,
-    answered: bool,
+    no_digest_reason: String,
+    has_responded: bool,
 }
 
 /// Returns the digest that a majority of the voters holds, the number of voters that hold it, and the number of all voters.
-fn majority(heard: &[PolledMember]) -> Option<(Digest, u64, u64)> {
-    let voters = heard.iter().filter(|member| member.voter).count();
+fn majority_digest(heard: &[PolledMember]) -> Option<(Digest, u64, u64)> {
+    let voters = heard.iter().filter(|member| member.is_voter).count();
     let mut holders: BTreeMap<[u8; 32], usize> = BTreeMap::new();
-    for member in heard.iter().filter(|member| member.voter) {
+    for member in heard.iter().filter(|member| member.is_voter) {
         if let Some(Ok(digest)) = member.digest {
             *holders.entry(digest.0).or_default() += 1;
         }
@@ -82,33 +82,34 @@ fn majority(heard: &[PolledMember]) -> Option<(Digest, u64, u64)> {
 
 /// Compares the states of all members, and fences a node whose state differs from that of the majority. Cheap to clone.
 #[derive(Clone)]
-pub struct StateComparison {
+pub struct StateComparer {
     replica: Arc<Replica>,
     proposer: Proposer,
     membership: Membership,
-    progress: Arc<Progress>,
+    runs: Arc<ComparisonRuns>,
 }
 
 /// The comparisons of this node.
-struct Progress {
+struct ComparisonRuns {
     /// Held during a comparison, so that only one runs at a time.
-    comparing: Mutex<()>,
+    run_lock: Mutex<()>,
     /// The last comparison that this node made as the leader.
-    last: watch::Sender<Option<Comparison>>,
+    last_result: watch::Sender<Option<ComparisonResult>>,
     /// Whether this node was fenced before its start and has not been compared since.
-    wants_recheck: AtomicBool,
+    needs_fence_recheck: AtomicBool,
 }
 
-impl StateComparison {
-    pub(super) fn new(replica: Arc<Replica>, proposer: Proposer, membership: Membership) -> StateComparison {
-        let wants_recheck = AtomicBool::new(replica.storage.fence.is_up());
-        let progress = Progress { comparing: Mutex::default(), last: watch::Sender::new(None), wants_recheck };
-        StateComparison { replica, proposer, membership, progress: Arc::new(progress) }
+impl StateComparer {
+    pub(super) fn new(replica: Arc<Replica>, proposer: Proposer, membership: Membership) -> StateComparer {
+        let needs_fence_recheck = AtomicBool::new(replica.storage.fence.is_fenced());
+        let progress =
+            ComparisonRuns { run_lock: Mutex::default(), last_result: watch::Sender::new(None), needs_fence_recheck };
+        StateComparer { replica, proposer, membership, runs: Arc::new(progress) }
     }
 
     /// Compares the states of all members now. This works on every node. Without a leader it waits for one, as writes do.
-    pub async fn compare(&self) -> Result<Comparison, CompareError> {
-        self.may_compare()?;
+    pub async fn compare(&self) -> Result<ComparisonResult, CompareError> {
+        self.check_cluster_version()?;
         let started = Instant::now();
         loop {
             match self.try_compare().await {
@@ -120,12 +121,13 @@ impl StateComparison {
         }
     }
 
-    async fn try_compare(&self) -> Result<Comparison, CompareError> {
-        if self.replica.leads() {
+    async fn try_compare(&self) -> Result<ComparisonResult, CompareError> {
+        if self.replica.claims_leadership() {
             return self.compare_as_leader().await;
         }
         let leader = self.replica.claimed_leader().ok_or(CompareError::NoLeader)?;
-        match self.replica.call(&leader, &Request::Compare, COLLECT_TIMEOUT + RESPONSE_TIMEOUT * 4).await {
+        match self.replica.call(&leader, &Request::CompareStates, COLLECT_DIGESTS_TIMEOUT + RESPONSE_TIMEOUT * 4).await
+        {
             Ok(Ok(comparison)) => Ok(comparison),
             Ok(Err(NotCompared(why))) => Err(CompareError::Failed(why)),
             Err(CallFailed::Refused(Refusal::NotLeader)) => Err(CompareError::NoLeader),
@@ -134,13 +136,13 @@ impl StateComparison {
     }
 
     /// Returns an error if the cluster version does not support check points.
-    fn may_compare(&self) -> Result<(), CompareError> {
+    fn check_cluster_version(&self) -> Result<(), CompareError> {
         let version = self.replica.cluster_version().map_err(|error| CompareError::Failed(error.to_string()))?;
-        if version < VERSION_OF_CHECK_POINTS { Err(CompareError::Version { version }) } else { Ok(()) }
+        if version < VERSION_OF_CHECK_POINTS { Err(CompareError::ClusterVersionTooOld { version }) } else { Ok(()) }
     }
 
     /// Compares the states at the request of another member, as the leader.
-    pub(super) async fn compare_for_peer(&self) -> PeerResult<Result<Comparison, NotCompared>> {
+    pub(super) async fn compare_for_peer(&self) -> PeerResult<Result<ComparisonResult, NotCompared>> {
         match self.compare_as_leader().await {
             Ok(comparison) => Ok(Ok(comparison)),
             Err(CompareError::NoLeader) => Err(Refusal::NotLeader),
@@ -149,12 +151,12 @@ impl StateComparison {
     }
 
     /// Follows the comparisons that this node makes as the leader.
-    pub fn comparisons(&self) -> watch::Receiver<Option<Comparison>> {
-        self.progress.last.subscribe()
+    pub fn watch_comparisons(&self) -> watch::Receiver<Option<ComparisonResult>> {
+        self.runs.last_result.subscribe()
     }
 
     /// Asks every member for its status, as the leader. Returns whether a fenced member is waiting for a comparison.
-    pub async fn poll_members(&self) -> bool {
+    pub async fn poll_for_fence_recheck(&self) -> bool {
         if self.replica.cluster_version().is_ok_and(|version| version < VERSION_OF_CHECK_POINTS) {
             return false;
         }
@@ -178,27 +180,33 @@ impl StateComparison {
         if peer.id == self.replica.identity.node_id {
             return Ok(self.own_report());
         }
-        self.replica.call(peer, &Request::MemberReport, RESPONSE_TIMEOUT).await.map_err(|error| why_silent(&error))
+        self.replica
+            .call(peer, &Request::MemberReport, RESPONSE_TIMEOUT)
+            .await
+            .map_err(|error| describe_call_failure(&error))
     }
 
-    async fn compare_as_leader(&self) -> Result<Comparison, CompareError> {
-        let _turn = self.progress.comparing.lock().await;
-        self.may_compare()?;
+    async fn compare_as_leader(&self) -> Result<ComparisonResult, CompareError> {
+        let _turn = self.runs.run_lock.lock().await;
+        self.check_cluster_version()?;
         let index = self.write_check_point().await?;
-        let mut heard = self.collect(index).await;
-        let agreed = majority(&heard);
-        if let Some((digest, agreeing, voters)) = agreed {
-            self.send_verdict(&mut heard, &Verdict { check_point: IndexedDigest { index, digest }, agreeing, voters })
-                .await;
+        let mut heard = self.collect_digests(index).await;
+        let agreed = majority_digest(&heard);
+        if let Some((digest, agreeing_voters, voter_count)) = agreed {
+            self.send_majority_digest(
+                &mut heard,
+                &MajorityDigest { check_point: IndexedDigest { index, digest }, agreeing_voters, voter_count },
+            )
+            .await;
         }
-        let comparison = Comparison {
+        let comparison = ComparisonResult {
             index,
             at_ms: self.replica.clock.wall().as_millis(),
-            agreed: agreed.map(|(digest, _, _)| digest),
+            majority_digest: agreed.map(|(digest, _, _)| digest),
             members: heard.into_iter().map(member_digest).collect(),
         };
-        self.record(&comparison);
-        self.progress.last.send_replace(Some(comparison.clone()));
+        self.record_result(&comparison);
+        self.runs.last_result.send_replace(Some(comparison.clone()));
         Ok(comparison)
     }
 
@@ -208,42 +216,42 @@ impl StateComparison {
         // This bypasses the checks for client writes: a leader that is the only voter and fenced must be able to compare itself.
         match self.proposer.propose_as_leader(&Bytes::from(encoded), &[]).await {
             AttemptResult::Done(Ok(committed)) => {
-                self.replica.metrics.raft.applied.count(CheckPoint.label());
+                self.replica.metrics.raft.applied_commands.count_command(CheckPoint.label());
                 Ok(committed.index)
             }
-            AttemptResult::Done(Err(error)) => Err(CompareError::Propose(error)),
+            AttemptResult::Done(Err(error)) => Err(CompareError::WriteCheckPoint(error)),
             AttemptResult::NotAppended => Err(CompareError::NoLeader),
         }
     }
 
     /// Asks every member until it has reported its digest, or until there is a reason not to wait for it.
-    async fn collect(&self, index: Index) -> Vec<PolledMember> {
+    async fn collect_digests(&self, index: Index) -> Vec<PolledMember> {
         let started = Instant::now();
         let members = self.replica.status().members.into_iter();
         let mut heard: Vec<PolledMember> = members
             .map(|member| PolledMember {
                 peer: member.peer,
-                voter: member.voter,
+                is_voter: member.is_voter,
                 digest: None,
                 fence: FenceStatus::Unfenced,
-                missing_reason: String::new(),
-                answered: false,
+                no_digest_reason: String::new(),
+                has_responded: false,
             })
             .collect();
         loop {
             let open = heard.iter_mut().filter(|member| member.digest.is_none());
             join_all(open.map(|member| async move {
                 match self.fetch_report(&member.peer).await {
-                    Ok(examined) => member.record(index, &examined),
-                    Err(why) => member.missing_reason = why,
+                    Ok(examined) => member.record_report(index, &examined),
+                    Err(why) => member.no_digest_reason = why,
                 }
             }))
             .await;
             let waited = started.elapsed();
             for member in heard.iter_mut().filter(|member| member.digest.is_none()) {
-                let longest = if member.answered { COLLECT_TIMEOUT } else { SILENCE_TIMEOUT };
+                let longest = if member.has_responded { COLLECT_DIGESTS_TIMEOUT } else { SILENCE_TIMEOUT };
                 if waited >= longest {
-                    member.digest = Some(Err(std::mem::take(&mut member.missing_reason)));
+                    member.digest = Some(Err(std::mem::take(&mut member.no_digest_reason)));
                 }
             }
             if heard.iter().all(|member| member.digest.is_some()) || self.replica.tasks.stop.is_cancelled() {
@@ -255,14 +263,14 @@ impl StateComparison {
 
     /// Sends the digest of the majority to every member that reported one. A member that does not answer learns it from the next
     /// comparison.
-    async fn send_verdict(&self, heard: &mut [PolledMember], verdict: &Verdict) {
+    async fn send_majority_digest(&self, heard: &mut [PolledMember], verdict: &MajorityDigest) {
         let holders = heard.iter_mut().filter(|member| matches!(member.digest, Some(Ok(_))));
         let reported = holders.map(|member| async move {
             let fenced = if member.peer.id == self.replica.identity.node_id {
-                Ok(self.apply_verdict(verdict).await)
+                Ok(self.apply_majority_digest(verdict).await)
             } else {
-                let response = self.replica.call(&member.peer, &Request::Verdict { verdict: *verdict }, RESPONSE_TIMEOUT).await;
-                response.map(|Fenced(fenced)| fenced).map_err(|error| why_silent(&error))
+                let response = self.replica.call(&member.peer, &Request::MajorityDigest { majority: *verdict }, RESPONSE_TIMEOUT).await;
+                response.map(|IsFenced(fenced)| fenced).map_err(|error| describe_call_failure(&error))
             };
             match fenced {
                 Ok(true) => member.fence = FenceStatus::Fenced,
@@ -275,15 +283,15 @@ impl StateComparison {
         join_all(reported).await;
     }
 
-    fn record(&self, comparison: &Comparison) {
+    fn record_result(&self, comparison: &ComparisonResult) {
         let index = comparison.index.get();
         for member in &comparison.members {
-            self.replica.participation.set_fenced(member.id, member.fenced);
+            self.replica.participation.set_fenced(member.id, member.is_fenced);
         }
-        if comparison.agreed.is_some() {
-            self.replica.metrics.raft.states_compared.inc();
+        if comparison.majority_digest.is_some() {
+            self.replica.metrics.raft.agreed_comparisons.inc();
         }
-        if !comparison.differs() {
+        if !comparison.states_differ() {
             tracing::info!(index, "all members have the same state");
             return;
         }
@@ -295,8 +303,8 @@ impl StateComparison {
             .filter_map(|member| Some(format!("{} {}", member.name, member.digest.as_ref().ok()?)))
             .collect();
         let digests = digests.join(", ");
-        let deviating: Vec<&str> = comparison.deviating().map(|member| member.name.as_str()).collect();
-        match comparison.agreed {
+        let deviating: Vec<&str> = comparison.deviating_members().map(|member| member.name.as_str()).collect();
+        match comparison.majority_digest {
             Some(_) => tracing::error!(
                 message_id,
                 index,
@@ -316,8 +324,8 @@ impl StateComparison {
 }
 
 impl PolledMember {
-    fn record(&mut self, index: Index, examined: &MemberReport) {
-        self.answered = true;
+    fn record_report(&mut self, index: Index, examined: &MemberReport) {
+        self.has_responded = true;
         self.fence = examined.fence;
         match examined.digest {
             Some(taken) if taken.index == index => self.digest = Some(Ok(taken.digest)),
@@ -325,15 +333,16 @@ impl PolledMember {
                 self.digest = Some(Err(format!("it is already at a later check point, {}", taken.index)));
             }
             Some(_) | None => {
-                self.missing_reason = format!("it did not reach the check point within {} ms", millis(COLLECT_TIMEOUT));
+                self.no_digest_reason =
+                    format!("it did not reach the check point within {} ms", millis(COLLECT_DIGESTS_TIMEOUT));
             }
         }
     }
 }
 
-fn why_silent(error: &CallFailed) -> String {
+fn describe_call_failure(error: &CallFailed) -> String {
     match error {
-        CallFailed::Call(error) => format!("it does not answer: {}", failure_cause(error)),
+        CallFailed::Transport(error) => format!("it does not answer: {}", failure_cause(error)),
         CallFailed::Decode(_) | CallFailed::Refused(_) => error.to_string(),
     }
 }
@@ -342,9 +351,9 @@ fn member_digest(heard: PolledMember) -> MemberDigest {
     MemberDigest {
         id: heard.peer.id,
         name: heard.peer.info.name,
-        voter: heard.voter,
+        is_voter: heard.is_voter,
         digest: heard.digest.unwrap_or_else(|| Err("this node is stopping".to_owned())),
-        fenced: heard.fence.is_fenced(),
+        is_fenced: heard.fence.is_fenced(),
     }
 }
 
@@ -353,29 +362,29 @@ mod tests {
     use super::*;
     use crate::raft_types::NodeInfo;
 
-    fn polled(id: u64, voter: bool, digest: Option<u8>) -> PolledMember {
+    fn polled_member(id: u64, is_voter: bool, digest: Option<u8>) -> PolledMember {
         let info = NodeInfo { name: format!("n{id}"), ..NodeInfo::default() };
         let found = digest.map_or_else(|| Err("away".to_owned()), |byte| Ok(Digest([byte; 32])));
-        let (fence, missing_reason) = (FenceStatus::Unfenced, String::new());
+        let (fence, no_digest_reason) = (FenceStatus::Unfenced, String::new());
         PolledMember {
             peer: Peer { id, info },
-            voter,
+            is_voter,
             digest: Some(found),
             fence,
-            missing_reason,
-            answered: digest.is_some(),
+            no_digest_reason,
+            has_responded: digest.is_some(),
         }
     }
 
-    fn members(voters: &[Option<u8>], learners: &[Option<u8>]) -> Vec<PolledMember> {
+    fn members_with_digests(voters: &[Option<u8>], learners: &[Option<u8>]) -> Vec<PolledMember> {
         let all = voters.iter().map(|digest| (true, digest)).chain(learners.iter().map(|digest| (false, digest)));
-        (1..).zip(all).map(|(id, (voter, digest))| polled(id, voter, *digest)).collect()
+        (1..).zip(all).map(|(id, (voter, digest))| polled_member(id, voter, *digest)).collect()
     }
 
     #[test]
     fn only_a_majority_of_all_voters_decides_the_correct_state() {
-        type Case<'c> = (&'c [Option<u8>], &'c [Option<u8>], Option<(u8, u64, u64)>);
-        let table: [Case<'_>; 10] = [
+        type MajorityCase<'c> = (&'c [Option<u8>], &'c [Option<u8>], Option<(u8, u64, u64)>);
+        let table: [MajorityCase<'_>; 10] = [
             (&[Some(1)], &[], Some((1, 1, 1))),
             (&[Some(1), Some(1)], &[], Some((1, 2, 2))),
             (&[Some(1), Some(2)], &[], None),
@@ -388,7 +397,8 @@ mod tests {
             (&[Some(1), Some(1), Some(2), Some(2), Some(1)], &[Some(3)], Some((1, 3, 5))),
         ];
         for (voters, learners, expected) in table {
-            let found = majority(&members(voters, learners)).map(|(digest, agree, of)| (digest.0[0], agree, of));
+            let found = majority_digest(&members_with_digests(voters, learners))
+                .map(|(digest, agree, of)| (digest.0[0], agree, of));
             assert_eq!(found, expected, "{voters:?} {learners:?}");
         }
     }
@@ -396,41 +406,43 @@ mod tests {
     #[test]
     fn deviating_members_are_known_only_if_a_majority_agrees() {
         let comparison = |voters, learners| {
-            let heard = members(voters, learners);
-            Comparison {
+            let heard = members_with_digests(voters, learners);
+            ComparisonResult {
                 index: Index::new(9),
                 at_ms: 0,
-                agreed: majority(&heard).map(|(digest, _, _)| digest),
+                majority_digest: majority_digest(&heard).map(|(digest, _, _)| digest),
                 members: heard.into_iter().map(member_digest).collect(),
             }
         };
-        let names = |comparison: &Comparison| comparison.deviating().map(|it| it.name.clone()).collect::<Vec<_>>();
+        let names = |comparison: &ComparisonResult| {
+            comparison.deviating_members().map(|it| it.name.clone()).collect::<Vec<_>>()
+        };
         let one = comparison(&[Some(1), Some(2), Some(1)], &[Some(2), None]);
-        assert!(one.differs());
+        assert!(one.states_differ());
         assert_eq!(names(&one), ["n2", "n4"]);
         let none = comparison(&[Some(1), Some(2)], &[]);
-        assert!(none.differs());
+        assert!(none.states_differ());
         assert!(names(&none).is_empty());
-        assert!(!comparison(&[Some(1), Some(1), None], &[]).differs());
+        assert!(!comparison(&[Some(1), Some(1), None], &[]).states_differ());
     }
 
     #[test]
     fn a_digest_of_another_check_point_is_ignored() {
         let examined = |index| MemberReport {
             binary_version: String::new(),
-            versions: (1, 2),
+            supported_versions: (1, 2),
             digest: Some(IndexedDigest { index: Index::new(index), digest: Digest([1; 32]) }),
             fence: FenceStatus::Unfenced,
             has_space: None,
-            speed: None,
+            disk_speed: None,
             progress: None,
         };
-        let mut member = PolledMember { digest: None, ..polled(1, true, Some(1)) };
-        member.record(Index::new(9), &examined(8));
+        let mut member = PolledMember { digest: None, ..polled_member(1, true, Some(1)) };
+        member.record_report(Index::new(9), &examined(8));
         assert_eq!(member.digest, None, "it is waited for");
-        member.record(Index::new(9), &examined(9));
+        member.record_report(Index::new(9), &examined(9));
         assert_eq!(member.digest, Some(Ok(Digest([1; 32]))));
-        member.record(Index::new(9), &examined(10));
+        member.record_report(Index::new(9), &examined(10));
         assert!(member.digest.unwrap().is_err());
     }
 }

@@ -4,7 +4,7 @@ use super::super::proposer::ProposeError;
 use super::super::replica::RETRY_BACKOFF_MIN;
 use super::Membership;
 use super::leader_changes::{CHANGE_TIMEOUT, ChangeError, change_error};
-use super::learners::RecordError;
+use super::learners::RecordWriteError;
 use crate::raft_types::{NodeInfo, TypeConfig};
 use crate::storage::Identity;
 use crate::telemetry::events;
@@ -18,17 +18,17 @@ pub enum AdmitError {
     #[error("this node does not lead")]
     NotLeader,
     #[error("write the admission")]
-    Propose {
+    WriteAdmission {
         #[source]
         source: ProposeError,
     },
     #[error("record that the node stays a learner")]
-    Record {
+    RecordPermanentLearner {
         #[source]
-        source: RecordError,
+        source: RecordWriteError,
     },
     #[error("add the node as a learner")]
-    Learner {
+    AddLearner {
         #[source]
         source: Box<RaftError<TypeConfig, ClientWriteError<TypeConfig>>>,
     },
@@ -38,31 +38,33 @@ pub enum AdmitError {
 
 impl Membership {
     /// Writes the id of the new cluster into the log, and marks the id of this node as used. Only the first member calls this.
-    pub async fn write_formation(&self) -> Result<(), ProposeError> {
+    pub async fn write_cluster_id(&self) -> Result<(), ProposeError> {
         let Identity { cluster_id, node_id, name, .. } = &self.replica.identity;
         self.proposer.propose(&FormCluster { cluster_id: *cluster_id, version: VERSION_MAX }).await?;
         self.proposer.propose(&AdmitMember { requested_id: *node_id, name }).await.map(drop)
     }
 
     /// Whether the state names the cluster that it belongs to.
-    pub fn is_formed(&self) -> bool {
+    pub fn is_cluster_formed(&self) -> bool {
         self.replica.state().view().and_then(|view| view.cluster_id()).is_ok_and(|id| id.is_some())
     }
 
     /// Grants a node id to a new node and makes it a learner, as the leader. The node is promoted when it has caught up, unless it is meant
     /// to stay a learner.
     pub async fn admit(&self, requested_id: u64, info: NodeInfo, role: JoinRole) -> Result<u64, AdmitError> {
-        if !self.replica.leads() {
+        if !self.replica.claims_leadership() {
             return Err(AdmitError::NotLeader);
         }
         let admitted = self.proposer.propose(&AdmitMember { requested_id, name: &info.name }).await;
-        let node_id = admitted.map_err(|source| AdmitError::Propose { source })?.outcome;
-        tracing::info!(message_id = events::MEMBER_ADMITTED, node = node_id, name = %info.name, rpc = %info.rpc, "a \
+        let node_id = admitted.map_err(|source| AdmitError::WriteAdmission { source })?.outcome;
+        tracing::info!(message_id = events::MEMBER_ADMITTED, node = node_id, name = %info.name, rpc = %info.peer_address, "a \
                                                                                                                   node \
                                                                                                                   was \
                                                                                                                   admitted to the cluster");
         if role == JoinRole::Learner {
-            self.set_stays_learner(node_id, true).await.map_err(|source| AdmitError::Record { source })?;
+            self.set_stays_learner(node_id, true)
+                .await
+                .map_err(|source| AdmitError::RecordPermanentLearner { source })?;
         }
         let added = tokio::time::timeout(CHANGE_TIMEOUT, self.add_learner(node_id, info)).await;
         added.map_err(|_| AdmitError::TimedOut { waited_ms: millis(CHANGE_TIMEOUT) })?.map(|()| node_id)
@@ -70,16 +72,18 @@ impl Membership {
 
     /// Adds the learner once no other change is in progress, because the previous node may just be receiving its vote.
     async fn add_learner(&self, id: u64, info: NodeInfo) -> Result<(), AdmitError> {
-        let Some(_turn) = self.change_permit().await else { return Err(AdmitError::NotLeader) };
+        let Some(_turn) = self.acquire_change_permit().await else { return Err(AdmitError::NotLeader) };
         loop {
             // This does not wait for the replication, because openraft reports a learner that it never reached as caught up.
             let Err(error) = self.replica.raft.add_learner(id, info.clone(), false).await else { return Ok(()) };
             match change_error(error) {
                 ChangeError::NotLeader => return Err(AdmitError::NotLeader),
                 // An earlier change is unfinished, because its leader changed or its time limit passed.
-                ChangeError::Overtaken => tokio::time::sleep(RETRY_BACKOFF_MIN).await,
-                ChangeError::Refused { source } => return Err(AdmitError::Learner { source }),
-                error @ (ChangeError::State { .. } | ChangeError::Retire { .. } | ChangeError::TimedOut { .. }) => {
+                ChangeError::ConcurrentChange => tokio::time::sleep(RETRY_BACKOFF_MIN).await,
+                ChangeError::RefusedByRaft { source } => return Err(AdmitError::AddLearner { source }),
+                error @ (ChangeError::ReadState { .. }
+                | ChangeError::RetireNodeId { .. }
+                | ChangeError::TimedOut { .. }) => {
                     unreachable!("openraft's refusals have no such cause: {error}")
                 }
             }

@@ -3,14 +3,14 @@
 //! Its fields are those of Consul's autopilot configuration, and one of our own.
 
 use super::Membership;
-use super::learners::RecordError;
+use super::learners::RecordWriteError;
 use konsul_api::time::millis;
 use konsul_state::{DecodeError, Reader, StateError, View, Writer};
 use std::time::Duration;
 
 /// The key of the record.
-const KEY: &str = "autopilot";
-const VERSION: u8 = 1;
+const RECORD_KEY: &str = "autopilot";
+const RECORD_VERSION: u8 = 1;
 
 /// The configuration of autopilot.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl AutopilotConfig {
     /// Encodes the record. `created` is the index of the first write, or 0 in the first write itself.
     pub(super) fn encode(&self, created: u64) -> Vec<u8> {
         let mut out = Writer::new();
-        out.u8(VERSION);
+        out.u8(RECORD_VERSION);
         out.u64(created);
         out.bool(self.cleanup_dead_servers);
         out.u64(millis(self.last_contact_threshold));
@@ -84,7 +84,7 @@ impl AutopilotConfig {
 impl StoredAutopilotConfig {
     pub(super) fn decode(record: &[u8], modify_index: u64) -> Result<StoredAutopilotConfig, DecodeError> {
         let mut from = Reader::new(record);
-        from.version("autopilot configuration version", VERSION)?;
+        from.expect_version("autopilot configuration version", RECORD_VERSION)?;
         let created = from.u64("create index")?;
         let config = AutopilotConfig {
             cleanup_dead_servers: from.bool("clean up dead servers")?,
@@ -97,7 +97,7 @@ impl StoredAutopilotConfig {
             disable_upgrade_migration: from.bool("disable upgrade migration")?,
             upgrade_version_tag: from.str("upgrade version tag")?.to_owned(),
         };
-        from.end("autopilot configuration")?;
+        from.expect_end("autopilot configuration")?;
         let create_index = if created == 0 { modify_index } else { created };
         Ok(StoredAutopilotConfig { config, create_index, modify_index })
     }
@@ -106,8 +106,8 @@ impl StoredAutopilotConfig {
 impl Membership {
     /// Returns the configuration of autopilot in this view of the state.
     pub fn autopilot_config_in(&self, view: &View) -> Result<StoredAutopilotConfig, StateError> {
-        let damaged = |source| StateError::Record { table: "records", source };
-        match view.record(KEY.as_bytes())? {
+        let damaged = |source| StateError::DamagedRecord { table: "records", source };
+        match view.cluster_record(RECORD_KEY.as_bytes())? {
             None => Ok(StoredAutopilotConfig::default()),
             Some((record, index)) => StoredAutopilotConfig::decode(record, index.get()).map_err(damaged),
         }
@@ -123,8 +123,8 @@ impl Membership {
         &self,
         before: &StoredAutopilotConfig,
         config: &AutopilotConfig,
-    ) -> Result<bool, RecordError> {
-        self.write_record(KEY, &config.encode(before.create_index), before.modify_index).await
+    ) -> Result<bool, RecordWriteError> {
+        self.compare_and_set_record(RECORD_KEY, &config.encode(before.create_index), before.modify_index).await
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
     /// The bytes that this version writes. Every later version must be able to read them.
     const GOLDEN_HEX: &str = "01070105fa0103c0030a027a6100027631";
 
-    fn config() -> AutopilotConfig {
+    fn sample_config() -> AutopilotConfig {
         AutopilotConfig {
             last_contact_threshold: Duration::from_millis(5),
             min_quorum: 3,
@@ -150,24 +150,24 @@ mod tests {
 
     #[test]
     fn the_config_round_trips_and_its_encoding_is_stable() {
-        let record = config().encode(7);
+        let record = sample_config().encode(7);
         assert_eq!(hex(&record), GOLDEN_HEX);
-        let stored = StoredAutopilotConfig { config: config(), create_index: 7, modify_index: 9 };
+        let stored = StoredAutopilotConfig { config: sample_config(), create_index: 7, modify_index: 9 };
         assert_eq!(StoredAutopilotConfig::decode(&record, 9), Ok(stored));
     }
 
     #[test]
     fn the_first_write_sets_the_create_index() {
-        let stored = StoredAutopilotConfig::decode(&config().encode(0), 9).unwrap();
+        let stored = StoredAutopilotConfig::decode(&sample_config().encode(0), 9).unwrap();
         assert_eq!((stored.create_index, stored.modify_index), (9, 9));
     }
 
     #[test]
     fn a_record_of_another_version_or_with_trailing_bytes_is_refused() {
-        let mut record = config().encode(0);
+        let mut record = sample_config().encode(0);
         record[0] = 2;
         assert!(StoredAutopilotConfig::decode(&record, 1).is_err());
-        let mut record = config().encode(0);
+        let mut record = sample_config().encode(0);
         record.push(0);
         assert!(StoredAutopilotConfig::decode(&record, 1).is_err());
     }

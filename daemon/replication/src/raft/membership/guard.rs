@@ -13,24 +13,24 @@ pub(super) struct Voter {
     pub(super) id: u64,
     pub(super) name: String,
     /// Whether it answered recently, and keeps up.
-    pub(super) alive: bool,
+    pub(super) is_alive: bool,
 }
 
 /// The reason why a change is refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Refusal {
-    pub(super) why: String,
+    pub(super) reason: String,
     /// Whether `force` overrides the refusal.
-    pub(super) force_helps: bool,
+    pub(super) can_be_forced: bool,
 }
 
 /// Returns how many of the voters that are alive may still fail.
-pub(super) fn tolerance(voters: &[Voter]) -> usize {
-    alive(voters).saturating_sub(majority(voters.len()))
+pub(super) fn failure_tolerance(voters: &[Voter]) -> usize {
+    count_alive(voters).saturating_sub(majority(voters.len()))
 }
 
-fn alive(voters: &[Voter]) -> usize {
-    voters.iter().filter(|voter| voter.alive).count()
+fn count_alive(voters: &[Voter]) -> usize {
+    voters.iter().filter(|voter| voter.is_alive).count()
 }
 
 /// Decides whether `voters` can do without the vote of `gone`. `fewest` is the minimum number of remaining voters that an operator has
@@ -38,45 +38,45 @@ fn alive(voters: &[Voter]) -> usize {
 pub(super) fn check_removal(voters: &[Voter], gone: u64, fewest: u64, force: bool) -> Result<(), Refusal> {
     let rest: Vec<Voter> = voters.iter().filter(|voter| voter.id != gone).cloned().collect();
     let name = voters.iter().find(|voter| voter.id == gone).map_or("the node", |voter| voter.name.as_str());
-    let (left, answering, needed) = (rest.len(), alive(&rest), majority(rest.len()));
+    let (left, answering, needed) = (rest.len(), count_alive(&rest), majority(rest.len()));
     if rest.is_empty() {
-        let why = format!(
+        let reason = format!(
             "{name} is the only voter, so the cluster cannot continue without it. Add another node first, or, to end \
              the cluster, stop the process and delete its data"
         );
-        return Err(Refusal { why, force_helps: false });
+        return Err(Refusal { reason, can_be_forced: false });
     }
     if answering < needed {
-        let mut why = format!(
+        let mut reason = format!(
             "without {name}, {left} {} would be left, of which {answering} {} but {needed} have to: the cluster would \
              stop.",
             plural(left, "voter", "voters"),
             plural(answering, "answers", "answer"),
         );
-        let silent: Vec<&str> = rest.iter().filter(|voter| !voter.alive).map(|voter| voter.name.as_str()).collect();
-        write!(why, " First start or remove: {}", silent.join(", ")).expect("a String takes everything");
-        return Err(Refusal { why, force_helps: false });
+        let silent: Vec<&str> = rest.iter().filter(|voter| !voter.is_alive).map(|voter| voter.name.as_str()).collect();
+        write!(reason, " First start or remove: {}", silent.join(", ")).expect("a String takes everything");
+        return Err(Refusal { reason, can_be_forced: false });
     }
     if force {
         return Ok(());
     }
-    let (before, after) = (tolerance(voters), answering - needed);
+    let (before, after) = (failure_tolerance(voters), answering - needed);
     if before > 0 && after == 0 {
-        let why = format!(
+        let reason = format!(
             "without {name}, {left} {} would be left, of which {answering} {} and {needed} have to: none of them could \
              fail, but now {before} can. Add another node first, or use --force",
             plural(left, "voter", "voters"),
             plural(answering, "answers", "answer"),
         );
-        return Err(Refusal { why, force_helps: true });
+        return Err(Refusal { reason, can_be_forced: true });
     }
     if to_u64(left) < fewest {
-        let why = format!(
+        let reason = format!(
             "without {name}, {left} {} would be left, fewer than autopilot's MinQuorum, {fewest}. Add another node \
              first, lower MinQuorum (`konsulctl autopilot set --min-quorum {left}`), or use --force",
             plural(left, "voter", "voters"),
         );
-        return Err(Refusal { why, force_helps: true });
+        return Err(Refusal { reason, can_be_forced: true });
     }
     Ok(())
 }
@@ -90,27 +90,27 @@ mod tests {
     use super::*;
 
     /// Returns voters with ids and names from 1. `+` stands for a voter that is alive, `-` for a dead one.
-    fn voters(pattern: &str) -> Vec<Voter> {
-        let voter = |(at, c)| Voter { id: at, name: format!("n{at}"), alive: c == '+' };
+    fn voters_from_pattern(pattern: &str) -> Vec<Voter> {
+        let voter = |(at, c)| Voter { id: at, name: format!("n{at}"), is_alive: c == '+' };
         (1..).zip(pattern.chars()).map(voter).collect()
     }
 
     #[derive(Debug, PartialEq)]
-    enum Verdict {
-        Yes,
-        Forced,
-        Never,
+    enum RemovalDecision {
+        Allowed,
+        NeedsForce,
+        Refused,
     }
-    use Verdict::{Forced, Never, Yes};
+    use RemovalDecision::{Allowed, NeedsForce, Refused};
 
-    fn verdict(pattern: &str, gone: u64, fewest: u64) -> Verdict {
-        let forced = check_removal(&voters(pattern), gone, fewest, true).is_ok();
-        match check_removal(&voters(pattern), gone, fewest, false) {
-            Ok(()) => Yes,
+    fn decide_removal(pattern: &str, gone: u64, fewest: u64) -> RemovalDecision {
+        let forced = check_removal(&voters_from_pattern(pattern), gone, fewest, true).is_ok();
+        match check_removal(&voters_from_pattern(pattern), gone, fewest, false) {
+            Ok(()) => Allowed,
             Err(refusal) => {
-                assert_eq!(refusal.force_helps, forced, "{pattern} without {gone}: {}", refusal.why);
-                assert!(refusal.why.contains(&format!("n{gone}")), "{}", refusal.why);
-                if forced { Forced } else { Never }
+                assert_eq!(refusal.can_be_forced, forced, "{pattern} without {gone}: {}", refusal.reason);
+                assert!(refusal.reason.contains(&format!("n{gone}")), "{}", refusal.reason);
+                if forced { NeedsForce } else { Refused }
             }
         }
     }
@@ -118,32 +118,34 @@ mod tests {
     #[test]
     fn a_removal_is_judged_by_the_remaining_voters() {
         let table = [
-            ("+", 1, 0, Never),
-            ("++", 2, 0, Yes),
-            ("+-", 1, 0, Never),
-            ("+-", 2, 0, Yes),
-            ("+++", 3, 0, Forced),
-            ("++-", 3, 0, Yes),
-            ("++-", 2, 0, Never),
-            ("++++", 4, 0, Yes),
-            ("+++-", 4, 0, Yes),
-            ("+++-", 3, 0, Yes),
-            ("+++++", 5, 0, Yes),
-            ("++++-", 4, 0, Forced),
-            ("+++--", 5, 0, Yes),
-            ("+++--", 1, 0, Never),
-            ("+++++", 5, 5, Forced),
-            ("+++++", 5, 4, Yes),
-            ("++-", 3, 3, Forced),
+            ("+", 1, 0, Refused),
+            ("++", 2, 0, Allowed),
+            ("+-", 1, 0, Refused),
+            ("+-", 2, 0, Allowed),
+            ("+++", 3, 0, NeedsForce),
+            ("++-", 3, 0, Allowed),
+            ("++-", 2, 0, Refused),
+            ("++++", 4, 0, Allowed),
+            ("+++-", 4, 0, Allowed),
+            ("+++-", 3, 0, Allowed),
+            ("+++++", 5, 0, Allowed),
+            ("++++-", 4, 0, NeedsForce),
+            ("+++--", 5, 0, Allowed),
+            ("+++--", 1, 0, Refused),
+            ("+++++", 5, 5, NeedsForce),
+            ("+++++", 5, 4, Allowed),
+            ("++-", 3, 3, NeedsForce),
         ];
         for (pattern, gone, fewest, expected) in table {
-            assert_eq!(verdict(pattern, gone, fewest), expected, "{pattern} without {gone}, at least {fewest}");
+            assert_eq!(decide_removal(pattern, gone, fewest), expected, "{pattern} without {gone}, at least {fewest}");
         }
     }
 
     #[test]
     fn a_refusal_contains_the_numbers_and_the_next_step() {
-        let why = |pattern, gone, fewest| check_removal(&voters(pattern), gone, fewest, false).unwrap_err().why;
+        let why = |pattern, gone, fewest| {
+            check_removal(&voters_from_pattern(pattern), gone, fewest, false).unwrap_err().reason
+        };
         assert_eq!(
             why("+++--", 1, 0),
             "without n1, 4 voters would be left, of which 2 answer but 3 have to: the cluster would stop. First start or \

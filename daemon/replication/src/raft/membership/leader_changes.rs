@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A position in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Position {
+pub struct LogPosition {
     pub term: u64,
     pub index: u64,
 }
@@ -36,20 +36,20 @@ pub struct Position {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedMember {
     pub peer: Peer,
-    pub voter: bool,
-    pub leader: bool,
+    pub is_voter: bool,
+    pub is_leader: bool,
     /// Whether it is meant to stay a learner.
     pub stays_learner: bool,
     /// Whether its id was retired, because the member is about to be removed.
-    pub retired: bool,
+    pub is_id_retired: bool,
     /// The last entry up to which its log is known to match the leader's.
-    pub matched: Option<Position>,
+    pub matched_position: Option<LogPosition>,
     /// The time since it last answered this leader; zero for the leader itself.
     pub silent_for: Option<Duration>,
     /// Whether it answered recently, so that the leader can count on its vote.
     pub is_responsive: bool,
     /// Whether its state differs from that of the others. Then it answers no clients and does not vote.
-    pub fenced: bool,
+    pub is_fenced: bool,
     /// Whether it stores and applies entries in time.
     pub keeps_up: bool,
 }
@@ -60,14 +60,14 @@ pub struct LeaderView {
     pub term: u64,
     pub last_index: u64,
     /// Whether a change was begun and not finished.
-    pub joint: bool,
+    pub is_joint_config: bool,
     /// Whether the newest membership is committed.
     pub is_committed: bool,
     pub members: Vec<ObservedMember>,
     /// The log id of the membership, which a change is based on.
-    log_id: Option<LogId>,
+    membership_log_id: Option<LogId>,
     /// The voters after an unfinished change is completed.
-    voters: BTreeSet<u64>,
+    target_voters: BTreeSet<u64>,
 }
 
 /// A change of the membership.
@@ -91,20 +91,20 @@ pub enum ChangeError {
     #[error("this node is no longer the leader")]
     NotLeader,
     #[error("the membership has changed in the meantime")]
-    Overtaken,
+    ConcurrentChange,
     #[error("read the state")]
-    State {
+    ReadState {
         #[source]
         source: StateError,
     },
     #[error("retire node {id}")]
-    Retire {
+    RetireNodeId {
         id: u64,
         #[source]
         source: ProposeError,
     },
     #[error("openraft refused the change")]
-    Refused {
+    RefusedByRaft {
         #[source]
         source: Box<RaftError<TypeConfig, ClientWriteError<TypeConfig>>>,
     },
@@ -114,9 +114,17 @@ pub enum ChangeError {
 
 impl LeaderView {
     /// Returns a settled membership, for tests.
-    pub fn of(term: u64, last_index: u64, members: Vec<ObservedMember>) -> LeaderView {
-        let voters = members.iter().filter(|member| member.voter).map(|member| member.peer.id).collect();
-        LeaderView { term, last_index, joint: false, is_committed: true, members, log_id: None, voters }
+    pub fn settled_for_test(term: u64, last_index: u64, members: Vec<ObservedMember>) -> LeaderView {
+        let target_voters = members.iter().filter(|member| member.is_voter).map(|member| member.peer.id).collect();
+        LeaderView {
+            term,
+            last_index,
+            is_joint_config: false,
+            is_committed: true,
+            members,
+            membership_log_id: None,
+            target_voters,
+        }
     }
 
     /// Returns the member with this id.
@@ -132,8 +140,8 @@ impl Membership {
     }
 
     /// Returns a permit to decide on a change and make it. Only one permit exists at a time. `None` means that the node is stopping.
-    pub async fn change_permit(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
-        self.changing.acquire().await.ok()
+    pub async fn acquire_change_permit(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
+        self.change_lock.acquire().await.ok()
     }
 
     /// Returns the time after which a silent server counts as not answering: the threshold of the policy, but at least two leases. On a
@@ -145,48 +153,49 @@ impl Membership {
     /// Returns the members as this leader sees them, or `None` if this node does not lead.
     pub fn leader_view(&self) -> Result<Option<LeaderView>, StateError> {
         let now = self.replica.raft.metrics().borrow_watched().clone();
-        if now.state != ServerState::Leader || !self.replica.contact().is_leader {
+        if now.state != ServerState::Leader || !self.replica.leader_contact().is_leader {
             return Ok(None);
         }
         let view = self.replica.state().view()?;
-        let learners = self.learners_in(&view)?.ids;
+        let learners = self.permanent_learners_in(&view)?.ids;
         let fenced = self.replica.participation.fenced_members();
         let membership = now.membership_config.membership();
         let mut members = Vec::new();
         for (id, info) in membership.nodes() {
-            let leader = *id == now.id;
-            let matched = if leader { now.last_applied } else { matched(&now, *id) };
+            let is_leader = *id == now.id;
+            let matched = if is_leader { now.last_applied } else { matched_log_id(&now, *id) };
             let heard = now.heartbeat.as_ref().and_then(|h| h.get(id)).copied().flatten();
-            let silent_for = if leader { Some(Duration::ZERO) } else { heard.map(|at| at.elapsed()) };
+            let silent_for = if is_leader { Some(Duration::ZERO) } else { heard.map(|at| at.elapsed()) };
             members.push(ObservedMember {
                 peer: Peer { id: *id, info: info.clone() },
-                voter: membership.voter_ids().any(|voter| voter == *id),
-                leader,
+                is_voter: membership.voter_ids().any(|voter| voter == *id),
+                is_leader,
                 stays_learner: learners.contains(id),
-                retired: view.is_retired(*id)?,
-                matched: matched.map(|at| Position { term: at.committed_leader_id().term, index: at.index }),
+                is_id_retired: view.is_retired(*id)?,
+                matched_position: matched
+                    .map(|at| LogPosition { term: at.committed_leader_id().term, index: at.index }),
                 silent_for,
                 is_responsive: silent_for
                     .is_some_and(|silent_for| silent_for <= self.silence_threshold(SILENCE_THRESHOLD)),
-                fenced: fenced.contains(id),
-                keeps_up: self.replica.progress_of(*id, matched.map(|at| at.index)).fault().is_none(),
+                is_fenced: fenced.contains(id),
+                keeps_up: self.replica.progress_of(*id, matched.map(|at| at.index)).unhealthy_reason().is_none(),
             });
         }
         let joint = membership.get_joint_config();
         Ok(Some(LeaderView {
             term: now.current_term,
             last_index: now.last_log_index.unwrap_or(0),
-            joint: joint.len() > 1,
+            is_joint_config: joint.len() > 1,
             is_committed: *now.membership_config.log_id() <= now.local_committed,
             members,
-            log_id: *now.membership_config.log_id(),
-            voters: joint.last().cloned().unwrap_or_default(),
+            membership_log_id: *now.membership_config.log_id(),
+            target_voters: joint.last().cloned().unwrap_or_default(),
         }))
     }
 
     /// Whether this node is meant to stay a learner, as far as its own state says.
     pub fn stays_learner(&self) -> bool {
-        let known = self.replica.state().view().and_then(|view| self.learners_in(&view));
+        let known = self.replica.state().view().and_then(|view| self.permanent_learners_in(&view));
         known.is_ok_and(|learners| learners.ids.contains(&self.replica.identity.node_id))
     }
 
@@ -198,7 +207,7 @@ impl Membership {
             let waited = started.elapsed();
             let Some(mut seen) = self.leader_view()? else { return Ok(None) };
             for member in &mut seen.members {
-                member.is_responsive = member.leader || member.silent_for.is_some_and(|silent| silent < waited);
+                member.is_responsive = member.is_leader || member.silent_for.is_some_and(|silent| silent < waited);
             }
             // A member that lags gets the same time to catch up.
             if waited >= longest || seen.members.iter().all(|member| member.is_responsive && member.keeps_up) {
@@ -211,12 +220,12 @@ impl Membership {
     /// Makes this change as the leader, if the membership is still the one that was seen. Ids that are removed are retired first: from then
     /// on every later leader removes them, and no member connects to them again.
     pub async fn apply_change(&self, seen: &LeaderView, change: &Change) -> Result<(), ChangeError> {
-        for gone in removed_by(change) {
-            self.retire(gone).await?;
+        for gone in removed_node_ids(change) {
+            self.retire_node_id(gone).await?;
         }
         let (change, retain) = to_openraft(seen, change);
         tracing::info!(?change, "the membership changes");
-        let based_on = [Precondition::LastMembershipLogId { last_membership_log_id: seen.log_id }];
+        let based_on = [Precondition::LastMembershipLogId { last_membership_log_id: seen.membership_log_id }];
         let changed = self.replica.raft.change_membership_if(change, retain, based_on);
         match tokio::time::timeout(CHANGE_TIMEOUT, changed).await {
             Ok(Ok(_)) => {
@@ -228,9 +237,9 @@ impl Membership {
         }
     }
 
-    async fn retire(&self, id: u64) -> Result<(), ChangeError> {
+    async fn retire_node_id(&self, id: u64) -> Result<(), ChangeError> {
         let retired = self.replica.state().view().and_then(|view| view.is_retired(id));
-        if retired.map_err(|source| ChangeError::State { source })? {
+        if retired.map_err(|source| ChangeError::ReadState { source })? {
             return Ok(());
         }
         match self.proposer.propose(&RetireMember { node_id: id }).await {
@@ -240,16 +249,16 @@ impl Membership {
                 tracing::info!(node = id, why, "the node could not be recorded as removed");
                 Ok(())
             }
-            Err(source) => Err(ChangeError::Retire { id, source }),
+            Err(source) => Err(ChangeError::RetireNodeId { id, source }),
         }
     }
 }
 
-fn matched(now: &openraft::RaftMetrics<TypeConfig>, id: u64) -> Option<LogId> {
+fn matched_log_id(now: &openraft::RaftMetrics<TypeConfig>, id: u64) -> Option<LogId> {
     now.replication.as_ref().and_then(|replication| replication.get(&id)).copied().flatten()
 }
 
-fn removed_by(change: &Change) -> Vec<u64> {
+fn removed_node_ids(change: &Change) -> Vec<u64> {
     match change {
         Change::Promote { replaces, .. } => replaces.iter().copied().collect(),
         Change::Remove { id } => vec![*id],
@@ -259,7 +268,7 @@ fn removed_by(change: &Change) -> Vec<u64> {
 
 /// Translates a change for openraft. Also returns whether removed voters stay as learners.
 fn to_openraft(seen: &LeaderView, change: &Change) -> (ChangeMembers<u64, NodeInfo>, bool) {
-    let voters = &seen.voters;
+    let voters = &seen.target_voters;
     let without = |gone: &BTreeSet<u64>| voters.difference(gone).copied().collect::<BTreeSet<u64>>();
     match change {
         // A node that lost its vote stays a member for now: if it was retired, it is removed next; if it was demoted, it stays.
@@ -280,10 +289,10 @@ fn to_openraft(seen: &LeaderView, change: &Change) -> (ChangeMembers<u64, NodeIn
 pub(super) fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ChangeError {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => ChangeError::NotLeader,
-        RaftError::APIError(ClientWriteError::PreconditionFailed(_)) => ChangeError::Overtaken,
+        RaftError::APIError(ClientWriteError::PreconditionFailed(_)) => ChangeError::ConcurrentChange,
         RaftError::APIError(ClientWriteError::ChangeMembershipError(
             ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
-        )) => ChangeError::Overtaken,
-        source => ChangeError::Refused { source: Box::new(source) },
+        )) => ChangeError::ConcurrentChange,
+        source => ChangeError::RefusedByRaft { source: Box::new(source) },
     }
 }

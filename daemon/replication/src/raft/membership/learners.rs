@@ -4,23 +4,23 @@
 
 use super::super::proposer::ProposeError;
 use super::Membership;
-use konsul_state::{DecodeError, Reader, StateError, View, WriteRecord, Writer};
+use konsul_state::{DecodeError, Reader, StateError, View, WriteClusterRecord, Writer};
 use std::collections::BTreeSet;
 
 /// The key of the record.
-const KEY: &str = "learners";
-const VERSION: u8 = 1;
+const RECORD_KEY: &str = "learners";
+const RECORD_VERSION: u8 = 1;
 
 /// The record, and the index of its last write.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Learners {
+pub(super) struct PermanentLearners {
     pub(super) ids: BTreeSet<u64>,
     index: u64,
 }
 
 fn encode(ids: &BTreeSet<u64>) -> Vec<u8> {
     let mut out = Writer::new();
-    out.u8(VERSION);
+    out.u8(RECORD_VERSION);
     out.usize(ids.len());
     ids.iter().for_each(|id| out.u64(*id));
     out.into_vec()
@@ -28,20 +28,20 @@ fn encode(ids: &BTreeSet<u64>) -> Vec<u8> {
 
 fn decode(record: &[u8]) -> Result<BTreeSet<u64>, DecodeError> {
     let mut from = Reader::new(record);
-    from.version("learners version", VERSION)?;
+    from.expect_version("learners version", RECORD_VERSION)?;
     let ids = from.list("learners", |from| from.u64("node id"))?;
-    from.end("learners")?;
+    from.expect_end("learners")?;
     Ok(ids.into_iter().collect())
 }
 
 /// Attempts to write a record that other nodes may change at the same time.
-const TRIES: usize = 8;
+const WRITE_ATTEMPTS_MAX: usize = 8;
 
 /// The reason why a record was not written.
 #[derive(Debug, thiserror::Error)]
-pub enum RecordError {
+pub enum RecordWriteError {
     #[error("read the state")]
-    State {
+    ReadState {
         #[source]
         source: StateError,
     },
@@ -57,18 +57,20 @@ pub enum RecordError {
 
 impl Membership {
     /// Returns the nodes that are meant to stay learners, in this view of the state.
-    pub(super) fn learners_in(&self, view: &View) -> Result<Learners, StateError> {
-        let damaged = |source| StateError::Record { table: "records", source };
-        match view.record(KEY.as_bytes())? {
-            None => Ok(Learners::default()),
-            Some((record, index)) => Ok(Learners { ids: decode(record).map_err(damaged)?, index: index.get() }),
+    pub(super) fn permanent_learners_in(&self, view: &View) -> Result<PermanentLearners, StateError> {
+        let damaged = |source| StateError::DamagedRecord { table: "records", source };
+        match view.cluster_record(RECORD_KEY.as_bytes())? {
+            None => Ok(PermanentLearners::default()),
+            Some((record, index)) => {
+                Ok(PermanentLearners { ids: decode(record).map_err(damaged)?, index: index.get() })
+            }
         }
     }
 
     /// Returns the record without retired ids.
-    fn active_learners(&self) -> Result<Learners, StateError> {
+    fn current_permanent_learners(&self) -> Result<PermanentLearners, StateError> {
         let view = self.replica.state().view()?;
-        let mut learners = self.learners_in(&view)?;
+        let mut learners = self.permanent_learners_in(&view)?;
         for id in learners.ids.clone() {
             if view.is_retired(id)? {
                 learners.ids.remove(&id);
@@ -78,21 +80,27 @@ impl Membership {
     }
 
     /// Records whether the node `id` is meant to stay a learner. This also removes retired ids from the record.
-    pub(super) async fn set_stays_learner(&self, id: u64, stays: bool) -> Result<(), RecordError> {
-        for _ in 0..TRIES {
-            let Learners { mut ids, index } = self.active_learners().map_err(|source| RecordError::State { source })?;
+    pub(super) async fn set_stays_learner(&self, id: u64, stays: bool) -> Result<(), RecordWriteError> {
+        for _ in 0..WRITE_ATTEMPTS_MAX {
+            let PermanentLearners { mut ids, index } =
+                self.current_permanent_learners().map_err(|source| RecordWriteError::ReadState { source })?;
             let as_wished = if stays { !ids.insert(id) } else { !ids.remove(&id) };
-            if as_wished || self.write_record(KEY, &encode(&ids), index).await? {
+            if as_wished || self.compare_and_set_record(RECORD_KEY, &encode(&ids), index).await? {
                 return Ok(());
             }
         }
-        Err(RecordError::Contended { key: KEY })
+        Err(RecordWriteError::Contended { key: RECORD_KEY })
     }
 
     /// Writes a record if the index of its last write is still `index`. Returns whether it was.
-    pub(super) async fn write_record(&self, key: &'static str, value: &[u8], index: u64) -> Result<bool, RecordError> {
-        let written = self.proposer.propose(&WriteRecord { key: key.as_bytes(), value, index }).await;
-        Ok(written.map_err(|source| RecordError::Propose { key, source })?.outcome)
+    pub(super) async fn compare_and_set_record(
+        &self,
+        key: &'static str,
+        value: &[u8],
+        index: u64,
+    ) -> Result<bool, RecordWriteError> {
+        let written = self.proposer.propose(&WriteClusterRecord { key: key.as_bytes(), value, index }).await;
+        Ok(written.map_err(|source| RecordWriteError::Propose { key, source })?.outcome)
     }
 }
 

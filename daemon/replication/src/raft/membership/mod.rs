@@ -19,8 +19,8 @@ mod voter_disks;
 
 pub use admit::AdmitError;
 pub use autopilot_config::{AutopilotConfig, StoredAutopilotConfig};
-pub use leader_changes::{Change, ChangeError, LeaderView, ObservedMember, Position};
-pub use learners::RecordError;
+pub use leader_changes::{Change, ChangeError, LeaderView, LogPosition, ObservedMember};
+pub use learners::RecordWriteError;
 pub(super) use transfer::begin_transfer;
 pub use transfer::{LeaderFault, TransferError};
 pub(super) use voter_disks::relay_report;
@@ -38,18 +38,18 @@ pub struct Membership {
     replica: Arc<Replica>,
     proposer: Proposer,
     /// Held during a change, so that only one is made at a time.
-    changing: Arc<Semaphore>,
+    change_lock: Arc<Semaphore>,
     /// The last report that the leader's autopilot published, and its term.
-    report: Arc<Mutex<Option<(u64, Bytes)>>>,
+    autopilot_report: Arc<Mutex<Option<(u64, Bytes)>>>,
 }
 
 impl Membership {
     pub(super) fn new(replica: Arc<Replica>, proposer: Proposer) -> Membership {
-        Membership { replica, proposer, changing: Arc::new(Semaphore::new(1)), report: Arc::default() }
+        Membership { replica, proposer, change_lock: Arc::new(Semaphore::new(1)), autopilot_report: Arc::default() }
     }
 
     /// Prevents further changes, because the node is stopping.
-    pub(super) fn close(&self) {
-        self.changing.close();
+    pub(super) fn stop_changes(&self) {
+        self.change_lock.close();
     }
 }

@@ -14,7 +14,7 @@ use super::Membership;
 use super::autopilot_config::AutopilotConfig;
 use super::guard::{self, Voter};
 use super::leader_changes::{Change, ChangeError, LeaderView, ObservedMember};
-use super::learners::RecordError;
+use super::learners::RecordWriteError;
 use super::transfer::TransferError;
 use crate::peer::CallError;
 use crate::telemetry::chain;
@@ -30,9 +30,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for one response of the leader, which transfers leadership, writes, and changes the membership in that time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Attempts at a change that other changes overtake.
-const TRIES: usize = 8;
+const CHANGE_ATTEMPTS_MAX: usize = 8;
 /// A node that is further behind than this many entries cannot vote for new ones.
-const LAG_MAX: u64 = 1000;
+const VOTER_LAG_ENTRIES_MAX: u64 = 1000;
 
 /// The result of a request that a leader processed.
 type ChangeResult = Result<MembershipOutcome, MembershipError>;
@@ -42,7 +42,7 @@ enum AttemptError {
     /// Another node leads or is about to lead, and must be asked instead.
     NotLeader,
     /// The membership changed meanwhile, so the attempt must be repeated.
-    Retry,
+    ConcurrentChange,
     Failed(MembershipError),
 }
 
@@ -52,10 +52,10 @@ impl From<StateError> for AttemptError {
     }
 }
 
-impl From<RecordError> for AttemptError {
-    fn from(error: RecordError) -> AttemptError {
+impl From<RecordWriteError> for AttemptError {
+    fn from(error: RecordWriteError) -> AttemptError {
         match error {
-            RecordError::Propose {
+            RecordWriteError::Propose {
                 source: ProposeError::NotCommitted(NotCommitted::NoLeader { .. } | NotCommitted::Stopping),
                 ..
             } => AttemptError::NotLeader,
@@ -68,13 +68,15 @@ impl From<ChangeError> for AttemptError {
     fn from(error: ChangeError) -> AttemptError {
         match error {
             ChangeError::NotLeader => AttemptError::NotLeader,
-            ChangeError::Overtaken => AttemptError::Retry,
-            ChangeError::Retire {
+            ChangeError::ConcurrentChange => AttemptError::ConcurrentChange,
+            ChangeError::RetireNodeId {
                 source: ProposeError::NotCommitted(NotCommitted::NoLeader { .. } | NotCommitted::Stopping),
                 ..
             } => AttemptError::NotLeader,
-            ChangeError::TimedOut { waited_ms } => AttemptError::Failed(MembershipError::Unknown { waited_ms }),
-            error @ (ChangeError::State { .. } | ChangeError::Retire { .. } | ChangeError::Refused { .. }) => {
+            ChangeError::TimedOut { waited_ms } => AttemptError::Failed(MembershipError::OutcomeUnknown { waited_ms }),
+            error @ (ChangeError::ReadState { .. }
+            | ChangeError::RetireNodeId { .. }
+            | ChangeError::RefusedByRaft { .. }) => {
                 AttemptError::Failed(MembershipError::Failed { why: chain(&error) })
             }
         }
@@ -88,7 +90,8 @@ impl Membership {
         mut request: MembershipRequest,
     ) -> Result<MembershipOutcome, MembershipError> {
         self.resolve_node_id(&mut request);
-        let leaves = request.op == MembershipOp::Leave && request.node == self.replica.identity.node_id.to_string();
+        let leaves =
+            request.op == MembershipOp::Leave && request.node_id_or_name == self.replica.identity.node_id.to_string();
         if !leaves {
             return self.request_change(request).await;
         }
@@ -102,11 +105,11 @@ impl Membership {
     /// Replaces the name of the node by its id. When the request is repeated, the name may be gone or belong to another node.
     fn resolve_node_id(&self, request: &mut MembershipRequest) {
         if let Some(member) =
-            self.replica.status().members.into_iter().find(|member| member.peer.info.name == request.node)
+            self.replica.status().members.into_iter().find(|member| member.peer.info.name == request.node_id_or_name)
         {
-            let same_name = |other: &&MemberStatus| other.peer.info.name == request.node;
+            let same_name = |other: &&MemberStatus| other.peer.info.name == request.node_id_or_name;
             if self.replica.status().members.iter().filter(same_name).count() == 1 {
-                request.node = member.peer.id.to_string();
+                request.node_id_or_name = member.peer.id.to_string();
             }
         }
     }
@@ -114,7 +117,7 @@ impl Membership {
     async fn request_change(&self, request: MembershipRequest) -> Result<MembershipOutcome, MembershipError> {
         let (started, mut backoff, mut requested) = (Instant::now(), RETRY_BACKOFF_MIN, false);
         loop {
-            let response = if self.replica.leads() {
+            let response = if self.replica.claims_leadership() {
                 Some(self.serve_change(request.clone()).await)
             } else {
                 self.forward_to_leader(&request, &mut requested).await
@@ -125,7 +128,7 @@ impl Membership {
                     return Ok(done);
                 }
                 Some(Ok(Err(error))) => return Err(error),
-                Some(Err(Refusal::Unreadable(why))) => {
+                Some(Err(Refusal::UnreadableRequest(why))) => {
                     let why = format!("the leader does not support the request, and may run an older version: {why}");
                     return Err(MembershipError::Failed { why });
                 }
@@ -137,7 +140,7 @@ impl Membership {
             if waited >= election_grace {
                 let waited_ms = millis(waited);
                 return Err(if requested {
-                    MembershipError::Unknown { waited_ms }
+                    MembershipError::OutcomeUnknown { waited_ms }
                 } else {
                     MembershipError::NoLeader { waited_ms }
                 });
@@ -153,13 +156,13 @@ impl Membership {
         requested: &mut bool,
     ) -> Option<PeerResult<ChangeResult>> {
         let leader = self.replica.claimed_leader()?;
-        let bytes = Bytes::from(Request::Change { request: request.clone() }.encode());
+        let bytes = Bytes::from(Request::ChangeMembership { request: request.clone() }.encode());
         match self.replica.pool.call(leader.id, &leader.info, bytes, RESPONSE_TIMEOUT).await {
             Ok(response) => {
                 PeerResponse::decode(&response).map_err(|error| tracing::warn!(%error, "no response to a change")).ok()
             }
             Err(CallError::NotSent { .. }) => None,
-            Err(CallError::Lost { .. }) => {
+            Err(CallError::NoResponse { .. }) => {
                 *requested = true;
                 None
             }
@@ -187,17 +190,17 @@ impl Membership {
     }
 
     async fn change_as_leader(&self, request: &MembershipRequest) -> PeerResult<ChangeResult> {
-        let Some(_turn) = self.change_permit().await else { return Err(Refusal::NotLeader) };
-        for _ in 0..TRIES {
+        let Some(_turn) = self.acquire_change_permit().await else { return Err(Refusal::NotLeader) };
+        for _ in 0..CHANGE_ATTEMPTS_MAX {
             match self.try_change(request).await {
                 Ok(done) => {
-                    tracing::info!(op = ?request.op, node = done.id, name = %done.name, done = ?done.done, "membership request");
+                    tracing::info!(op = ?request.op, node = done.id, name = %done.name, done = ?done.completion, "membership request");
                     return Ok(Ok(done));
                 }
-                Err(AttemptError::Retry) => tokio::time::sleep(RETRY_BACKOFF_MIN).await,
+                Err(AttemptError::ConcurrentChange) => tokio::time::sleep(RETRY_BACKOFF_MIN).await,
                 Err(AttemptError::NotLeader) => return Err(Refusal::NotLeader),
                 Err(AttemptError::Failed(error)) => {
-                    tracing::warn!(op = ?request.op, node = %request.node, %error, "a membership request failed");
+                    tracing::warn!(op = ?request.op, node = %request.node_id_or_name, %error, "a membership request failed");
                     return Ok(Err(error));
                 }
             }
@@ -208,30 +211,30 @@ impl Membership {
 
     async fn try_change(&self, request: &MembershipRequest) -> Result<MembershipOutcome, AttemptError> {
         let seen = self.fresh_leader_view().await?.ok_or(AttemptError::NotLeader)?;
-        if seen.joint {
+        if seen.is_joint_config {
             self.apply_change(&seen, &Change::Flatten).await?;
-            return Err(AttemptError::Retry);
+            return Err(AttemptError::ConcurrentChange);
         }
         if !seen.is_committed {
-            return Err(AttemptError::Retry);
+            return Err(AttemptError::ConcurrentChange);
         }
-        let Some(member) = find(&seen, &request.node).map_err(AttemptError::Failed)? else {
-            return already_removed(&self.replica.state().view()?, &seen, &request.node);
+        let Some(member) = find_member(&seen, &request.node_id_or_name).map_err(AttemptError::Failed)? else {
+            return outcome_if_already_removed(&self.replica.state().view()?, &seen, &request.node_id_or_name);
         };
         let member = member.clone();
-        let done = match request.op {
+        let completion = match request.op {
             MembershipOp::Leave | MembershipOp::Remove => self.remove(&seen, &member, request).await?,
             MembershipOp::Promote => self.promote(&seen, &member).await?,
             MembershipOp::Demote => self.demote(&seen, &member, request).await?,
         };
         let after = self.leader_view()?.unwrap_or(seen);
-        let voters = voters(&after);
+        let voters = observed_voters(&after);
         Ok(MembershipOutcome {
             id: member.peer.id,
             name: member.peer.info.name,
-            done,
-            voters: to_u64(voters.len()),
-            tolerance: to_u64(guard::tolerance(&voters)),
+            completion,
+            voter_count: to_u64(voters.len()),
+            failure_tolerance: to_u64(guard::failure_tolerance(&voters)),
         })
     }
 
@@ -247,7 +250,7 @@ impl Membership {
                 format!("{name} does not answer, so it cannot leave; `konsulctl cluster remove {name}` removes it");
             return Err(AttemptError::Failed(MembershipError::Refused { why, force_helps: false }));
         }
-        if member.voter {
+        if member.is_voter {
             check_vote_removal(&self.autopilot_config()?.config, seen, member, request.force)?;
             self.step_down_if_target(seen, member).await?;
         }
@@ -261,12 +264,12 @@ impl Membership {
         member: &ObservedMember,
         request: &MembershipRequest,
     ) -> Result<Completion, AttemptError> {
-        if member.voter {
+        if member.is_voter {
             check_vote_removal(&self.autopilot_config()?.config, seen, member, request.force)?;
             self.step_down_if_target(seen, member).await?;
         }
         self.set_stays_learner(member.peer.id, true).await?;
-        if !member.voter {
+        if !member.is_voter {
             return Ok(if member.stays_learner { Completion::Already } else { Completion::Now });
         }
         self.apply_change(seen, &Change::Demote { id: member.peer.id }).await?;
@@ -275,26 +278,26 @@ impl Membership {
 
     async fn promote(&self, seen: &LeaderView, member: &ObservedMember) -> Result<Completion, AttemptError> {
         let name = &member.peer.info.name;
-        if member.retired {
+        if member.is_id_retired {
             let why = format!("{name} is being removed; to join again, it gets another id");
             return Err(AttemptError::Failed(MembershipError::Refused { why, force_helps: false }));
         }
         self.set_stays_learner(member.peer.id, false).await?;
-        if member.voter {
+        if member.is_voter {
             return Ok(Completion::Already);
         }
-        let lag = member.matched.map_or(seen.last_index, |at| seen.last_index.saturating_sub(at.index));
+        let lag = member.matched_position.map_or(seen.last_index, |at| seen.last_index.saturating_sub(at.index));
         if !member.is_responsive {
             return Ok(Completion::Later(format!(
                 "{name} does not answer; autopilot promotes it when it answers and is stable"
             )));
         }
-        if lag > LAG_MAX {
+        if lag > VOTER_LAG_ENTRIES_MAX {
             let why =
                 format!("{name} is {lag} entries behind; autopilot promotes it when it has caught up and is stable");
             return Ok(Completion::Later(why));
         }
-        let same_name = |other: &&ObservedMember| other.voter && other.peer.info.name == *name;
+        let same_name = |other: &&ObservedMember| other.is_voter && other.peer.info.name == *name;
         let former: Vec<&ObservedMember> = seen.members.iter().filter(same_name).collect();
         if let Some(alive) = former.iter().find(|other| other.is_responsive) {
             let why = format!(
@@ -310,13 +313,17 @@ impl Membership {
 
     /// Transfers leadership if this leader is about to lose its vote, so that the next leader continues.
     async fn step_down_if_target(&self, seen: &LeaderView, member: &ObservedMember) -> Result<(), AttemptError> {
-        if !member.leader {
+        if !member.is_leader {
             return Ok(());
         }
         let successors = seen.members.iter().filter(|successor| {
-            successor.voter && !successor.leader && !successor.retired && successor.is_responsive && successor.keeps_up
+            successor.is_voter
+                && !successor.is_leader
+                && !successor.is_id_retired
+                && successor.is_responsive
+                && successor.keeps_up
         });
-        let successor = successors.max_by_key(|successor| successor.matched.map_or(0, |at| at.index));
+        let successor = successors.max_by_key(|successor| successor.matched_position.map_or(0, |at| at.index));
         let Some(successor) = successor else {
             let why = format!("{} is the leader, and no other reachable voter can replace it", member.peer.info.name);
             return Err(AttemptError::Failed(MembershipError::Refused { why, force_helps: false }));
@@ -325,11 +332,11 @@ impl Membership {
             Ok(()) | Err(TransferError::NoLeader | TransferError::AlreadyLeads { .. }) => Err(AttemptError::NotLeader),
             Err(
                 error @ (TransferError::NoSuchMember { .. }
-                | TransferError::Learner { .. }
-                | TransferError::Alone
-                | TransferError::Full { .. }
-                | TransferError::Stalled { .. }
-                | TransferError::Unfit { .. }
+                | TransferError::TargetIsLearner { .. }
+                | TransferError::NoOtherVoter
+                | TransferError::TargetDiskFull { .. }
+                | TransferError::TargetDiskStalled { .. }
+                | TransferError::TargetUnhealthy { .. }
                 | TransferError::TimedOut { .. }),
             ) => Err(AttemptError::Failed(MembershipError::Failed {
                 why: format!("transfer leadership first: {error}"),
@@ -339,7 +346,7 @@ impl Membership {
 }
 
 /// Finds a member by id, or by name if only one member has it.
-fn find<'s>(seen: &'s LeaderView, node: &str) -> Result<Option<&'s ObservedMember>, MembershipError> {
+fn find_member<'s>(seen: &'s LeaderView, node: &str) -> Result<Option<&'s ObservedMember>, MembershipError> {
     if let Some(member) = node.parse().ok().and_then(|id| seen.member(id)) {
         return Ok(Some(member));
     }
@@ -352,25 +359,31 @@ fn find<'s>(seen: &'s LeaderView, node: &str) -> Result<Option<&'s ObservedMembe
     Ok(named.first().copied())
 }
 
-fn voters(seen: &LeaderView) -> Vec<Voter> {
-    let votes = seen.members.iter().filter(|member| member.voter);
+fn observed_voters(seen: &LeaderView) -> Vec<Voter> {
+    let votes = seen.members.iter().filter(|member| member.is_voter);
     votes
         .map(|member| Voter {
             id: member.peer.id,
             name: member.peer.info.name.clone(),
-            alive: member.is_responsive && member.keeps_up,
+            is_alive: member.is_responsive && member.keeps_up,
         })
         .collect()
 }
 
 /// Answers a repeated request whose node was already removed.
-fn already_removed(view: &View, seen: &LeaderView, node: &str) -> Result<MembershipOutcome, AttemptError> {
+fn outcome_if_already_removed(view: &View, seen: &LeaderView, node: &str) -> Result<MembershipOutcome, AttemptError> {
     if let Ok(id) = node.parse()
         && let Some(known) = view.member(id)?.filter(|known| known.retired)
     {
-        let (name, voters) = (known.name.to_owned(), voters(seen));
-        let tolerance = to_u64(guard::tolerance(&voters));
-        return Ok(MembershipOutcome { id, name, done: Completion::Already, voters: to_u64(voters.len()), tolerance });
+        let (name, voters) = (known.name.to_owned(), observed_voters(seen));
+        let failure_tolerance = to_u64(guard::failure_tolerance(&voters));
+        return Ok(MembershipOutcome {
+            id,
+            name,
+            completion: Completion::Already,
+            voter_count: to_u64(voters.len()),
+            failure_tolerance,
+        });
     }
     let names = seen.members.iter().map(|m| format!("{} ({})", m.peer.info.name, m.peer.id));
     let members = names.collect::<Vec<String>>().join(", ");
@@ -383,8 +396,8 @@ fn check_vote_removal(
     member: &ObservedMember,
     force: bool,
 ) -> Result<(), AttemptError> {
-    guard::check_removal(&voters(seen), member.peer.id, policy.min_quorum, force).map_err(|refusal| {
-        let guard::Refusal { why, force_helps } = refusal;
-        AttemptError::Failed(MembershipError::Refused { why, force_helps })
+    guard::check_removal(&observed_voters(seen), member.peer.id, policy.min_quorum, force).map_err(|refusal| {
+        let guard::Refusal { reason, can_be_forced } = refusal;
+        AttemptError::Failed(MembershipError::Refused { why: reason, force_helps: can_be_forced })
     })
 }

@@ -1,7 +1,7 @@
 //! Asks the members about their disks, and decides which of them may lead, and whether the cluster as a whole lacks space.
 
 use super::super::messages::{DiskSpeed, EntryRefusal, MemberReport, PeerResult, Progress, Refusal, Request};
-use super::super::replica::{CallFailed, FASTER_FACTOR, MemberStatus, Peer, Replica, STALL_THRESHOLD};
+use super::super::replica::{CallFailed, MemberStatus, OUTPACED_FACTOR, Peer, Replica, STALL_THRESHOLD};
 use crate::raft_types::FLUSH_TIME_MAX;
 use futures_util::future::join_all;
 use konsul_api::number::majority;
@@ -25,9 +25,9 @@ pub(super) enum DiskCondition {
     /// The disk has space, but is stalled.
     Stalled,
     /// The disk shows no fault, but the member does not keep up.
-    Behind,
+    MemberLagging,
     /// The member does not answer.
-    Silent,
+    MemberSilent,
 }
 
 /// A member and its disk.
@@ -35,7 +35,7 @@ pub(super) enum DiskCondition {
 pub(super) struct MemberDisk {
     pub(super) peer: Peer,
     /// The number of entries behind the leader. A follower does not know it.
-    lag: Option<u64>,
+    lag_entries: Option<u64>,
     pub(super) condition: DiskCondition,
     speed: Option<DiskSpeed>,
     progress: Option<Progress>,
@@ -46,36 +46,44 @@ impl MemberDisk {
         self.condition = match has_space {
             None => DiskCondition::Unknown,
             Some(false) => DiskCondition::Full,
-            Some(true) if speed.as_ref().is_some_and(|speed| speed.stall.is_some()) => DiskCondition::Stalled,
-            Some(true) if progress.is_some_and(|progress| progress.is_stalled()) => DiskCondition::Behind,
+            Some(true) if speed.as_ref().is_some_and(|speed| speed.stall_description.is_some()) => {
+                DiskCondition::Stalled
+            }
+            Some(true) if progress.is_some_and(|progress| progress.is_stalled()) => DiskCondition::MemberLagging,
             Some(true) => DiskCondition::Healthy,
         };
         self.speed = speed;
         self.progress = progress;
     }
 
-    fn report(self) -> Option<MemberFault> {
+    fn into_fault(self) -> Option<MemberFault> {
         let refusal = self.progress.and_then(|progress| progress.refusal);
         match self.condition {
             DiskCondition::Full if refusal == Some(EntryRefusal::DiskReadOnly) => Some(MemberFault::DiskReadOnly),
             DiskCondition::Full => Some(MemberFault::DiskFull),
-            DiskCondition::Stalled => self.speed?.stall.map(MemberFault::DiskStalled),
-            DiskCondition::Behind => self.progress.map(MemberFault::NoProgress),
+            DiskCondition::Stalled => self.speed?.stall_description.map(MemberFault::DiskStalled),
+            DiskCondition::MemberLagging => self.progress.map(MemberFault::NoProgress),
             DiskCondition::Healthy => {
-                Some(self.progress?.handovers).filter(|count| *count > 1).map(MemberFault::RepeatedHandovers)
+                Some(self.progress?.recent_handovers).filter(|count| *count > 1).map(MemberFault::RepeatedHandovers)
             }
-            DiskCondition::Unknown | DiskCondition::Silent => None,
+            DiskCondition::Unknown | DiskCondition::MemberSilent => None,
         }
     }
 
     /// Whether this disk is clearly faster than that of the leader, which has been stalled for this time. So leadership stays where it is while
     /// all disks are slow. It returns to a disk that was slow a moment ago only if that of the leader is stalled, and not merely overdue.
-    fn is_faster(&self, stalled: Duration) -> bool {
+    fn is_faster_than_leader(&self, stalled: Duration) -> bool {
         match &self.speed {
-            Some(speed) if stalled >= STALL_THRESHOLD => speed.slowest_now.saturating_mul(FASTER_FACTOR) <= stalled,
-            Some(speed) => speed.slowest.saturating_mul(FASTER_FACTOR) <= stalled,
+            Some(speed) if stalled >= STALL_THRESHOLD => {
+                speed.slowest_write_last_2s.saturating_mul(OUTPACED_FACTOR) <= stalled
+            }
+            Some(speed) => speed.slowest_recent_write.saturating_mul(OUTPACED_FACTOR) <= stalled,
             // An earlier release does not report its speed. It has flushed entries that the leader could not flush for a long time.
-            None => self.condition != DiskCondition::Silent && self.lag == Some(0) && stalled >= FLUSH_TIME_MAX,
+            None => {
+                self.condition != DiskCondition::MemberSilent
+                    && self.lag_entries == Some(0)
+                    && stalled >= FLUSH_TIME_MAX
+            }
         }
     }
 }
@@ -108,42 +116,44 @@ impl MemberDisks {
     }
 
     /// Returns the members that report a fault, by name. This works on every node.
-    pub async fn reports(&self) -> BTreeMap<String, MemberFault> {
+    pub async fn faults_by_member(&self) -> BTreeMap<String, MemberFault> {
         let members = self.replica.status().members;
-        let disks = join_all(members.into_iter().map(|member| disk_of(&self.replica, member, RESPONSE_TIMEOUT))).await;
-        disks.into_iter().filter_map(|disk| Some((disk.peer.info.name.clone(), disk.report()?))).collect()
+        let disks =
+            join_all(members.into_iter().map(|member| fetch_member_disk(&self.replica, member, RESPONSE_TIMEOUT)))
+                .await;
+        disks.into_iter().filter_map(|disk| Some((disk.peer.info.name.clone(), disk.into_fault()?))).collect()
     }
 
     /// Returns the fault that one member reports.
-    pub async fn report_of(&self, member: MemberStatus) -> Option<MemberFault> {
-        disk_of(&self.replica, member, RESPONSE_TIMEOUT).await.report()
+    pub async fn fault_of(&self, member: MemberStatus) -> Option<MemberFault> {
+        fetch_member_disk(&self.replica, member, RESPONSE_TIMEOUT).await.into_fault()
     }
 
     /// Returns the description of a state that has reached its size limit. That is the same on every node.
-    pub fn full_state(&self) -> Option<String> {
-        self.replica.space.read_only().filter(|_| !self.replica.space.is_short())
+    pub fn state_full_message(&self) -> Option<String> {
+        self.replica.space.read_only_reason().filter(|_| !self.replica.space.is_short_of_space())
     }
 
     /// Returns whether no change of the leader would make the cluster accept new data again.
-    pub async fn lacks_space(&self) -> bool {
-        if self.replica.space.is_short() {
-            return are_full(&voters(&self.replica, |_| true).await);
+    pub async fn cluster_lacks_space(&self) -> bool {
+        if self.replica.space.is_short_of_space() {
+            return are_all_disks_full(&fetch_voter_disks(&self.replica, |_| true).await);
         }
-        self.full_state().is_some()
+        self.state_full_message().is_some()
     }
 
     /// Whether the cluster has space for old values, which the history of keys would keep, as far as this node knows.
     pub fn has_history_space(&self) -> bool {
         let space = &self.replica.space;
-        space.has_history_space() || (space.is_short() && self.has_space_elsewhere.load(Ordering::Relaxed))
+        space.has_history_space() || (space.is_short_of_space() && self.has_space_elsewhere.load(Ordering::Relaxed))
     }
 
     /// Checks whether another voter has space while the disk of this node is full, until the node stops.
-    pub(in crate::raft) async fn watch_space(self) {
+    pub(in crate::raft) async fn watch_space_elsewhere(self) {
         let look = async {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let is_elsewhere = self.replica.space.is_short() && !self.lacks_space().await;
+                let is_elsewhere = self.replica.space.is_short_of_space() && !self.cluster_lacks_space().await;
                 self.has_space_elsewhere.store(is_elsewhere, Ordering::Relaxed);
             }
         };
@@ -152,36 +162,41 @@ impl MemberDisks {
 }
 
 pub(super) fn voter_count(replica: &Replica) -> usize {
-    replica.status().members.iter().filter(|member| member.voter).count()
+    replica.status().members.iter().filter(|member| member.is_voter).count()
 }
 
 /// Returns the voters that can lead instead of this one, best first.
-pub(super) async fn successors(replica: &Replica, of: &Peer) -> Vec<MemberDisk> {
-    voters(replica, |id| id != of.id).await
+pub(super) async fn ranked_successors(replica: &Replica, of: &Peer) -> Vec<MemberDisk> {
+    fetch_voter_disks(replica, |id| id != of.id).await
 }
 
 /// Asks the voters with these ids, unless they are fenced. Returns those with space first, and among them the one that is least behind.
-pub(super) async fn voters(replica: &Replica, is_asked: impl Fn(u64) -> bool) -> Vec<MemberDisk> {
+pub(super) async fn fetch_voter_disks(replica: &Replica, is_asked: impl Fn(u64) -> bool) -> Vec<MemberDisk> {
     let fenced = replica.participation.fenced_members();
-    let may = |m: &MemberStatus| m.voter && is_asked(m.peer.id) && !fenced.contains(&m.peer.id);
+    let may = |m: &MemberStatus| m.is_voter && is_asked(m.peer.id) && !fenced.contains(&m.peer.id);
     let requested = replica.status().members.into_iter().filter(may);
     let limit = replica.settings.lease + replica.storage.log.election_grace().network_time();
-    let mut disks = join_all(requested.map(|member| disk_of(replica, member, limit))).await;
-    disks.sort_by_key(|disk| (disk.condition, disk.lag.unwrap_or(u64::MAX), disk.peer.id));
+    let mut disks = join_all(requested.map(|member| fetch_member_disk(replica, member, limit))).await;
+    disks.sort_by_key(|disk| (disk.condition, disk.lag_entries.unwrap_or(u64::MAX), disk.peer.id));
     disks
 }
 
-async fn disk_of(replica: &Replica, member: MemberStatus, limit: Duration) -> MemberDisk {
-    let MemberStatus { peer, lag, progress, .. } = member;
-    let mut disk = MemberDisk { peer, lag, condition: DiskCondition::Silent, speed: None, progress: None };
+async fn fetch_member_disk(replica: &Replica, member: MemberStatus, limit: Duration) -> MemberDisk {
+    let MemberStatus { peer, lag_entries, progress, .. } = member;
+    let mut disk =
+        MemberDisk { peer, lag_entries, condition: DiskCondition::MemberSilent, speed: None, progress: None };
     if disk.peer.id == replica.identity.node_id {
-        disk.update(Some(replica.space.disk_full().is_none()), Some(replica.disk().speed()), Some(replica.progress()));
+        disk.update(
+            Some(replica.space.disk_full_reason().is_none()),
+            Some(replica.disk_meter().speed()),
+            Some(replica.progress()),
+        );
         return disk;
     }
     match replica.call::<MemberReport>(&disk.peer, &Request::MemberReport, limit).await {
-        Ok(examined) => disk.update(examined.has_space, examined.speed, examined.progress.or(progress)),
+        Ok(examined) => disk.update(examined.has_space, examined.disk_speed, examined.progress.or(progress)),
         Err(CallFailed::Refused(_)) => disk.condition = DiskCondition::Unknown,
-        Err(CallFailed::Call(_) | CallFailed::Decode(_)) => {}
+        Err(CallFailed::Transport(_) | CallFailed::Decode(_)) => {}
     }
     disk
 }
@@ -193,20 +208,20 @@ pub(super) async fn probe_indirectly(replica: &Replica, successors: &mut [Member
     else {
         return;
     };
-    for silent in others.iter_mut().filter(|successor| successor.condition == DiskCondition::Silent) {
-        let request = Request::RelayReport { id: silent.peer.id };
+    for silent in others.iter_mut().filter(|successor| successor.condition == DiskCondition::MemberSilent) {
+        let request = Request::RelayMemberReport { id: silent.peer.id };
         if let Ok(examined) = replica.call::<MemberReport>(&best.peer, &request, replica.settings.lease * 2).await {
             // It stays silent for this leader, so it is not chosen as the successor.
-            silent.speed = examined.speed;
+            silent.speed = examined.disk_speed;
         }
     }
 }
 
 /// Fetches the report of a member for a leader that does not reach it.
 pub(in crate::raft) async fn relay_report(replica: &Replica, id: u64) -> PeerResult<MemberReport> {
-    let peer = replica.peer(id).ok_or_else(|| Refusal::Unreadable(format!("there is no member {id}")))?;
+    let peer = replica.peer(id).ok_or_else(|| Refusal::UnreadableRequest(format!("there is no member {id}")))?;
     let examined = replica.call(&peer, &Request::MemberReport, replica.settings.lease).await;
-    examined.map_err(|error| Refusal::Unreadable(error.to_string()))
+    examined.map_err(|error| Refusal::UnreadableRequest(error.to_string()))
 }
 
 /// Returns the successor of a leader whose disk has been stalled for this time. There is none unless the faster voters are a majority:
@@ -216,33 +231,33 @@ pub(super) fn faster_successor(
     voter_count: usize,
     stalled: Duration,
 ) -> Option<&MemberDisk> {
-    let mut faster = successors.iter().filter(|successor| successor.is_faster(stalled));
+    let mut faster = successors.iter().filter(|successor| successor.is_faster_than_leader(stalled));
     let is_majority = faster.clone().count() >= majority(voter_count);
     faster.find(|successor| is_majority && successor.condition < DiskCondition::Full)
 }
 
 /// Whether every voter reports that it has no space. One that does not answer may have space, and an emptied history does not come back.
-fn are_full(voters: &[MemberDisk]) -> bool {
+fn are_all_disks_full(voters: &[MemberDisk]) -> bool {
     !voters.is_empty() && voters.iter().all(|voter| voter.condition == DiskCondition::Full)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::DiskCondition::{Full, Healthy, Silent, Stalled, Unknown};
+    use super::DiskCondition::{Full, Healthy, MemberSilent, Stalled, Unknown};
     use super::*;
     use crate::raft_types::NodeInfo;
 
     /// Describes the nodes 2 and following by their space and their slowest write in milliseconds.
-    fn disks(reports: &[(DiskCondition, Option<u64>)]) -> Vec<MemberDisk> {
+    fn sample_disks(reports: &[(DiskCondition, Option<u64>)]) -> Vec<MemberDisk> {
         let disk = |(id, (condition, slowest_ms)): (u64, &(DiskCondition, Option<u64>))| MemberDisk {
             progress: None,
             peer: Peer { id, info: NodeInfo::default() },
-            lag: Some(0),
+            lag_entries: Some(0),
             condition: *condition,
-            speed: slowest_ms.map(Duration::from_millis).map(|slowest| DiskSpeed {
-                slowest,
-                slowest_now: slowest,
-                stall: None,
+            speed: slowest_ms.map(Duration::from_millis).map(|slowest_recent_write| DiskSpeed {
+                slowest_recent_write,
+                slowest_write_last_2s: slowest_recent_write,
+                stall_description: None,
             }),
         };
         (2..).zip(reports).map(disk).collect()
@@ -256,14 +271,14 @@ mod tests {
             ("all are slow", vec![slow, slow], 3, None),
             ("the others are slow, but this one is frozen", vec![slow, slow], 8, Some(2)),
             ("all are frozen", vec![(Stalled, Some(59_000)); 2], 60, None),
-            ("one is away", vec![fast, (Silent, None)], 60, None),
+            ("one is away", vec![fast, (MemberSilent, None)], 60, None),
             ("two voters", vec![fast], 60, None),
             ("three of five are fast", vec![slow, fast, fast, fast], 3, Some(3)),
             ("a full disk can vote, but not lead", vec![(Full, Some(5)), fast], 3, Some(3)),
             ("earlier releases may be as slow", vec![old, old], 3, None),
             ("earlier releases have kept up for long", vec![old, old], 5, Some(2)),
         ] {
-            let successors = disks(&successors);
+            let successors = sample_disks(&successors);
             let successor = faster_successor(&successors, successors.len() + 1, Duration::from_secs(stalled_s));
             assert_eq!(successor.map(|successor| successor.peer.id), expected, "{what}");
         }
@@ -271,8 +286,8 @@ mod tests {
 
     #[test]
     fn a_disk_that_has_recovered_takes_over_from_a_stalled_leader_but_not_from_an_overdue_one() {
-        let mut successors = disks(&[(Healthy, Some(5)); 2]);
-        successors[0].speed.as_mut().unwrap().slowest = Duration::from_secs(20);
+        let mut successors = sample_disks(&[(Healthy, Some(5)); 2]);
+        successors[0].speed.as_mut().unwrap().slowest_recent_write = Duration::from_secs(20);
         let has_successor = |stalled_s| faster_successor(&successors, 3, Duration::from_secs(stalled_s)).is_some();
         assert_eq!([1, 3].map(has_successor), [false, true]);
     }
@@ -282,14 +297,14 @@ mod tests {
         for (rooms, expected) in [
             (vec![Full], true),
             (vec![Full, Full, Full], true),
-            (vec![Full, Full, Silent], false),
+            (vec![Full, Full, MemberSilent], false),
             (vec![Full, Healthy, Healthy], false),
             (vec![Full, Full, Healthy], false),
             (vec![Full, Full, Unknown], false),
-            (vec![Full, Silent, Silent], false),
+            (vec![Full, MemberSilent, MemberSilent], false),
         ] {
-            let voters = disks(&rooms.iter().map(|condition| (*condition, None)).collect::<Vec<_>>());
-            assert_eq!(are_full(&voters), expected, "{rooms:?}");
+            let voters = sample_disks(&rooms.iter().map(|condition| (*condition, None)).collect::<Vec<_>>());
+            assert_eq!(are_all_disks_full(&voters), expected, "{rooms:?}");
         }
     }
 }

@@ -12,14 +12,14 @@ pub struct MemberReport {
     /// The version of its binary.
     pub binary_version: String,
     /// The oldest and the newest cluster version that its binary supports.
-    pub versions: (u32, u32),
+    pub supported_versions: (u32, u32),
     /// The digest at the newest check point that it applied since its start.
     pub digest: Option<IndexedDigest>,
     pub fence: FenceStatus,
     /// Whether its disk has space for more data; `None` for an earlier release, which does not report it.
     pub has_space: Option<bool>,
     /// The speed of its disk; `None` for an earlier release.
-    pub speed: Option<DiskSpeed>,
+    pub disk_speed: Option<DiskSpeed>,
     /// `None` for versions before 0.5.0.
     pub progress: Option<Progress>,
 }
@@ -28,11 +28,11 @@ pub struct MemberReport {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskSpeed {
     /// The duration of the slowest recent write, including the one in progress.
-    pub slowest: Duration,
+    pub slowest_recent_write: Duration,
     /// The duration of the slowest write in the last two seconds.
-    pub slowest_now: Duration,
+    pub slowest_write_last_2s: Duration,
     /// The description of the write that waits, if the disk is stalled.
-    pub stall: Option<String>,
+    pub stall_description: Option<String>,
 }
 
 /// Whether a member's state is the same as that of the other members.
@@ -48,23 +48,23 @@ pub enum FenceStatus {
 
 /// The digest that a majority of the voters holds at a check point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) struct Verdict {
+pub(in crate::raft) struct MajorityDigest {
     pub(in crate::raft) check_point: IndexedDigest,
     /// The number of voters that hold this digest.
-    pub(in crate::raft) agreeing: u64,
+    pub(in crate::raft) agreeing_voters: u64,
     /// The number of all voters.
-    pub(in crate::raft) voters: u64,
+    pub(in crate::raft) voter_count: u64,
 }
 
 /// The result of a comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Comparison {
+pub struct ComparisonResult {
     /// The log index of the check point.
     pub index: Index,
     /// Milliseconds since 1970.
     pub at_ms: u64,
     /// The digest that a majority of the voters holds; `None` if no digest has a majority.
-    pub agreed: Option<Digest>,
+    pub majority_digest: Option<Digest>,
     pub members: Vec<MemberDigest>,
 }
 
@@ -77,11 +77,11 @@ pub(in crate::raft) struct NotCompared(pub(in crate::raft) String);
 pub struct MemberDigest {
     pub id: u64,
     pub name: String,
-    pub voter: bool,
+    pub is_voter: bool,
     /// The digest of its state, or the reason why it is unknown.
     pub digest: Result<Digest, String>,
     /// Whether it is fenced after this comparison.
-    pub fenced: bool,
+    pub is_fenced: bool,
 }
 
 fn put_digest(out: &mut Writer, taken: &IndexedDigest) {
@@ -93,7 +93,7 @@ fn read_digest(from: &mut Reader<'_>) -> Result<IndexedDigest, DecodeError> {
     Ok(IndexedDigest { index: Index::new(from.u64("check point")?), digest: Digest(from.array("digest")?) })
 }
 
-fn optional<T>(
+fn read_optional<T>(
     from: &mut Reader<'_>,
     what: &'static str,
     read: impl FnOnce(&mut Reader<'_>) -> Result<T, DecodeError>,
@@ -102,7 +102,7 @@ fn optional<T>(
 }
 
 impl FenceStatus {
-    fn byte(self) -> u8 {
+    fn to_byte(self) -> u8 {
         match self {
             FenceStatus::Unfenced => 0,
             FenceStatus::Fenced => 1,
@@ -115,7 +115,7 @@ impl FenceStatus {
             0 => FenceStatus::Unfenced,
             1 => FenceStatus::Fenced,
             2 => FenceStatus::WantsRecheck,
-            found => return Err(DecodeError::Unknown { what: "soundness", found: found.into(), known: 2 }),
+            found => return Err(DecodeError::Unknown { what: "soundness", found: found.into(), known_max: 2 }),
         })
     }
 
@@ -130,13 +130,13 @@ impl FenceStatus {
 impl MemberReport {
     pub(super) fn put(&self, out: &mut Writer) {
         out.str(&self.binary_version);
-        out.u64(u64::from(self.versions.0));
-        out.u64(u64::from(self.versions.1));
+        out.u64(u64::from(self.supported_versions.0));
+        out.u64(u64::from(self.supported_versions.1));
         out.bool(self.digest.is_some());
         self.digest.iter().for_each(|at| put_digest(out, at));
-        out.u8(self.fence.byte());
+        out.u8(self.fence.to_byte());
         self.has_space.into_iter().for_each(|has_room| out.bool(has_room));
-        self.speed.iter().for_each(|speed| speed.put(out));
+        self.disk_speed.iter().for_each(|speed| speed.put(out));
         self.progress.iter().for_each(|progress| progress.put(out));
     }
 
@@ -144,11 +144,11 @@ impl MemberReport {
     pub(super) fn read(from: &mut Reader<'_>) -> Result<MemberReport, DecodeError> {
         Ok(MemberReport {
             binary_version: from.str("binary version")?.to_owned(),
-            versions: (from.u32("oldest cluster version")?, from.u32("newest cluster version")?),
-            digest: optional(from, "digest", read_digest)?,
+            supported_versions: (from.u32("oldest cluster version")?, from.u32("newest cluster version")?),
+            digest: read_optional(from, "digest", read_digest)?,
             fence: FenceStatus::from_byte(from.u8("soundness")?)?,
             has_space: if from.rest().is_empty() { None } else { Some(from.bool("free disk space")?) },
-            speed: if from.rest().is_empty() { None } else { Some(DiskSpeed::read(from)?) },
+            disk_speed: if from.rest().is_empty() { None } else { Some(DiskSpeed::read(from)?) },
             progress: if from.rest().is_empty() { None } else { Some(Progress::read(from)?) },
         })
     }
@@ -156,48 +156,48 @@ impl MemberReport {
 
 impl DiskSpeed {
     fn put(&self, out: &mut Writer) {
-        out.u64(millis(self.slowest));
-        out.u64(millis(self.slowest_now));
-        out.bool(self.stall.is_some());
-        self.stall.iter().for_each(|stall| out.str(stall));
+        out.u64(millis(self.slowest_recent_write));
+        out.u64(millis(self.slowest_write_last_2s));
+        out.bool(self.stall_description.is_some());
+        self.stall_description.iter().for_each(|stall| out.str(stall));
     }
 
     fn read(from: &mut Reader<'_>) -> Result<DiskSpeed, DecodeError> {
         Ok(DiskSpeed {
-            slowest: Duration::from_millis(from.u64("slowest write")?),
-            slowest_now: Duration::from_millis(from.u64("slowest write now")?),
-            stall: optional(from, "stall", |from| from.str("stall").map(str::to_owned))?,
+            slowest_recent_write: Duration::from_millis(from.u64("slowest write")?),
+            slowest_write_last_2s: Duration::from_millis(from.u64("slowest write now")?),
+            stall_description: read_optional(from, "stall", |from| from.str("stall").map(str::to_owned))?,
         })
     }
 }
 
-impl Verdict {
+impl MajorityDigest {
     pub(super) fn put(&self, out: &mut Writer) {
         put_digest(out, &self.check_point);
-        out.u64(self.agreeing);
-        out.u64(self.voters);
+        out.u64(self.agreeing_voters);
+        out.u64(self.voter_count);
     }
 
-    pub(super) fn read(from: &mut Reader<'_>) -> Result<Verdict, DecodeError> {
-        Ok(Verdict {
+    pub(super) fn read(from: &mut Reader<'_>) -> Result<MajorityDigest, DecodeError> {
+        Ok(MajorityDigest {
             check_point: read_digest(from)?,
-            agreeing: from.u64("voters that agree")?,
-            voters: from.u64("voters")?,
+            agreeing_voters: from.u64("voters that agree")?,
+            voter_count: from.u64("voters")?,
         })
     }
 }
 
-impl Comparison {
+impl ComparisonResult {
     /// Whether two members hold different states.
-    pub fn differs(&self) -> bool {
+    pub fn states_differ(&self) -> bool {
         let mut digests = self.members.iter().filter_map(|member| member.digest.as_ref().ok());
         let first = digests.next();
         digests.any(|digest| Some(digest) != first)
     }
 
     /// Returns the members whose state differs from that of the majority.
-    pub fn deviating(&self) -> impl Iterator<Item = &MemberDigest> {
-        let agreed = self.agreed;
+    pub fn deviating_members(&self) -> impl Iterator<Item = &MemberDigest> {
+        let agreed = self.majority_digest;
         self.members.iter().filter(move |member| match (&member.digest, agreed) {
             (Ok(digest), Some(agreed)) => *digest != agreed,
             (Ok(_) | Err(_), _) => false,
@@ -207,37 +207,37 @@ impl Comparison {
     pub(super) fn put(&self, out: &mut Writer) {
         out.u64(self.index.get());
         out.u64(self.at_ms);
-        out.bool(self.agreed.is_some());
-        self.agreed.iter().for_each(|digest| out.raw(&digest.0));
+        out.bool(self.majority_digest.is_some());
+        self.majority_digest.iter().for_each(|digest| out.raw(&digest.0));
         out.usize(self.members.len());
         for member in &self.members {
             out.u64(member.id);
             out.str(&member.name);
-            out.bool(member.voter);
+            out.bool(member.is_voter);
             out.bool(member.digest.is_ok());
             match &member.digest {
                 Ok(digest) => out.raw(&digest.0),
                 Err(why) => out.str(why),
             }
-            out.bool(member.fenced);
+            out.bool(member.is_fenced);
         }
     }
 
-    pub(super) fn read(from: &mut Reader<'_>) -> Result<Comparison, DecodeError> {
-        Ok(Comparison {
+    pub(super) fn read(from: &mut Reader<'_>) -> Result<ComparisonResult, DecodeError> {
+        Ok(ComparisonResult {
             index: Index::new(from.u64("check point")?),
             at_ms: from.u64("time")?,
-            agreed: optional(from, "agreement", |from| from.array("digest").map(Digest))?,
+            majority_digest: read_optional(from, "agreement", |from| from.array("digest").map(Digest))?,
             members: from.list("members", read_member_digest)?,
         })
     }
 }
 
 fn read_member_digest(from: &mut Reader<'_>) -> Result<MemberDigest, DecodeError> {
-    let (id, name, voter) = (from.u64("node id")?, from.str("node name")?.to_owned(), from.bool("voter")?);
+    let (id, name, is_voter) = (from.u64("node id")?, from.str("node name")?.to_owned(), from.bool("voter")?);
     let digest = match from.bool("digest known")? {
         true => Ok(Digest(from.array("digest")?)),
         false => Err(from.str("reason")?.to_owned()),
     };
-    Ok(MemberDigest { id, name, voter, digest, fenced: from.bool("fenced")? })
+    Ok(MemberDigest { id, name, is_voter, digest, is_fenced: from.bool("fenced")? })
 }

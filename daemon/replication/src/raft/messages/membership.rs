@@ -1,6 +1,6 @@
 //! Messages between members about the membership: the requests of operators, and the announcements of nodes.
 
-use super::unknown;
+use super::unknown_tag_error;
 use konsul_state::{DecodeError, Reader, Writer};
 
 /// The state that an operator requests.
@@ -21,7 +21,7 @@ pub enum MembershipOp {
 pub struct MembershipRequest {
     pub op: MembershipOp,
     /// The id or the name of the node.
-    pub node: String,
+    pub node_id_or_name: String,
     /// Whether to make the change even if the cluster then tolerates fewer failures.
     pub force: bool,
 }
@@ -31,11 +31,11 @@ pub struct MembershipRequest {
 pub struct MembershipOutcome {
     pub id: u64,
     pub name: String,
-    pub done: Completion,
+    pub completion: Completion,
     /// The number of voters after the change.
-    pub voters: u64,
+    pub voter_count: u64,
     /// The number of voters that may fail.
-    pub tolerance: u64,
+    pub failure_tolerance: u64,
 }
 
 /// Whether the requested state is reached, and when.
@@ -58,14 +58,14 @@ pub enum MembershipError {
     #[error("{why}")]
     Refused { why: String, force_helps: bool },
     #[error("no response within {waited_ms} ms; outcome unknown: check `konsulctl cluster peers` before you repeat it")]
-    Unknown { waited_ms: u64 },
+    OutcomeUnknown { waited_ms: u64 },
     #[error("{why}")]
     Failed { why: String },
 }
 
 /// The status of a node, as seen by the member that it announces itself to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MemberStanding {
+pub enum MembershipStatus {
     Member,
     /// The node is not in the membership that the answering node knows. That one may be behind.
     Unknown,
@@ -77,31 +77,31 @@ pub enum MemberStanding {
 
 /// The random number that identifies one run of konsuld. It is never zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) struct ProcessId(pub(in crate::raft) u64);
+pub(in crate::raft) struct ProcessRunId(pub(in crate::raft) u64);
 
-impl ProcessId {
-    pub(in crate::raft) fn random() -> ProcessId {
-        ProcessId(rand::random_range(1..=u64::MAX))
+impl ProcessRunId {
+    pub(in crate::raft) fn random() -> ProcessRunId {
+        ProcessRunId(rand::random_range(1..=u64::MAX))
     }
 }
 
-impl MemberStanding {
-    pub(super) fn byte(self) -> u8 {
+impl MembershipStatus {
+    pub(super) fn to_byte(self) -> u8 {
         match self {
-            MemberStanding::Member => 0,
-            MemberStanding::Unknown => 1,
-            MemberStanding::Removed => 2,
-            MemberStanding::Duplicate => 3,
+            MembershipStatus::Member => 0,
+            MembershipStatus::Unknown => 1,
+            MembershipStatus::Removed => 2,
+            MembershipStatus::Duplicate => 3,
         }
     }
 
-    pub(super) fn from_byte(byte: u8) -> Result<MemberStanding, DecodeError> {
+    pub(super) fn from_byte(byte: u8) -> Result<MembershipStatus, DecodeError> {
         Ok(match byte {
-            0 => MemberStanding::Member,
-            1 => MemberStanding::Unknown,
-            2 => MemberStanding::Removed,
-            3 => MemberStanding::Duplicate,
-            found => return Err(unknown("standing", found, 3)),
+            0 => MembershipStatus::Member,
+            1 => MembershipStatus::Unknown,
+            2 => MembershipStatus::Removed,
+            3 => MembershipStatus::Duplicate,
+            found => return Err(unknown_tag_error("standing", found, 3)),
         })
     }
 }
@@ -113,25 +113,25 @@ pub(super) fn put_request(out: &mut Writer, request: &MembershipRequest) {
         MembershipOp::Promote => 2,
         MembershipOp::Demote => 3,
     });
-    out.str(&request.node);
+    out.str(&request.node_id_or_name);
     out.bool(request.force);
 }
 
-pub(super) fn request(from: &mut Reader<'_>) -> Result<MembershipRequest, DecodeError> {
+pub(super) fn read_request(from: &mut Reader<'_>) -> Result<MembershipRequest, DecodeError> {
     let op = match from.u8("membership operation")? {
         0 => MembershipOp::Leave,
         1 => MembershipOp::Remove,
         2 => MembershipOp::Promote,
         3 => MembershipOp::Demote,
-        found => return Err(unknown("membership operation", found, 3)),
+        found => return Err(unknown_tag_error("membership operation", found, 3)),
     };
-    Ok(MembershipRequest { op, node: from.str("node")?.to_owned(), force: from.bool("force")? })
+    Ok(MembershipRequest { op, node_id_or_name: from.str("node")?.to_owned(), force: from.bool("force")? })
 }
 
 pub(super) fn put_outcome(out: &mut Writer, done: &MembershipOutcome) {
     out.u64(done.id);
     out.str(&done.name);
-    match &done.done {
+    match &done.completion {
         Completion::Now => out.u8(0),
         Completion::Already => out.u8(1),
         Completion::Later(why) => {
@@ -139,19 +139,25 @@ pub(super) fn put_outcome(out: &mut Writer, done: &MembershipOutcome) {
             out.str(why);
         }
     }
-    out.u64(done.voters);
-    out.u64(done.tolerance);
+    out.u64(done.voter_count);
+    out.u64(done.failure_tolerance);
 }
 
 pub(super) fn read_outcome(from: &mut Reader<'_>) -> Result<MembershipOutcome, DecodeError> {
     let (id, name) = (from.u64("node id")?, from.str("node name")?.to_owned());
-    let done = match from.u8("how it was done")? {
+    let completion = match from.u8("how it was done")? {
         0 => Completion::Now,
         1 => Completion::Already,
         2 => Completion::Later(from.str("reason")?.to_owned()),
-        found => return Err(unknown("how it was done", found, 2)),
+        found => return Err(unknown_tag_error("how it was done", found, 2)),
     };
-    Ok(MembershipOutcome { id, name, done, voters: from.u64("voters")?, tolerance: from.u64("tolerance")? })
+    Ok(MembershipOutcome {
+        id,
+        name,
+        completion,
+        voter_count: from.u64("voters")?,
+        failure_tolerance: from.u64("tolerance")?,
+    })
 }
 
 pub(super) fn put_membership_error(out: &mut Writer, error: &MembershipError) {
@@ -170,7 +176,7 @@ pub(super) fn put_membership_error(out: &mut Writer, error: &MembershipError) {
             out.str(why);
             out.bool(*force_helps);
         }
-        MembershipError::Unknown { waited_ms } => {
+        MembershipError::OutcomeUnknown { waited_ms } => {
             out.u8(3);
             out.u64(*waited_ms);
         }
@@ -181,7 +187,7 @@ pub(super) fn put_membership_error(out: &mut Writer, error: &MembershipError) {
     }
 }
 
-pub(super) fn membership_error(from: &mut Reader<'_>) -> Result<MembershipError, DecodeError> {
+pub(super) fn read_membership_error(from: &mut Reader<'_>) -> Result<MembershipError, DecodeError> {
     Ok(match from.u8("membership error")? {
         0 => MembershipError::NoLeader { waited_ms: from.u64("wait")? },
         1 => MembershipError::NoSuchMember {
@@ -189,8 +195,8 @@ pub(super) fn membership_error(from: &mut Reader<'_>) -> Result<MembershipError,
             members: from.str("members")?.to_owned(),
         },
         2 => MembershipError::Refused { why: from.str("reason")?.to_owned(), force_helps: from.bool("force helps")? },
-        3 => MembershipError::Unknown { waited_ms: from.u64("wait")? },
+        3 => MembershipError::OutcomeUnknown { waited_ms: from.u64("wait")? },
         4 => MembershipError::Failed { why: from.str("reason")?.to_owned() },
-        found => return Err(unknown("membership error", found, 4)),
+        found => return Err(unknown_tag_error("membership error", found, 4)),
     })
 }

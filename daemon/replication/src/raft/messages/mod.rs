@@ -9,15 +9,17 @@ mod progress;
 mod proposal;
 mod response;
 
-pub use comparison::{Comparison, DiskSpeed, FenceStatus, MemberDigest, MemberReport};
-pub(super) use comparison::{NotCompared, Verdict};
-pub(super) use membership::ProcessId;
-pub use membership::{Completion, MemberStanding, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest};
+pub use comparison::{ComparisonResult, DiskSpeed, FenceStatus, MemberDigest, MemberReport};
+pub(super) use comparison::{MajorityDigest, NotCompared};
+pub(super) use membership::ProcessRunId;
+pub use membership::{
+    Completion, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest, MembershipStatus,
+};
 pub use progress::{EntryRefusal, Progress};
 pub use proposal::{Committed, NotCommitted};
 pub(super) use response::{
-    Addresses, Fenced, LastVote, PeerResponse, PeerResult, Refusal, Report, ServiceResponse, SessionRenewed,
-    SessionTimes, TransferStarted,
+    EncodedAutopilotReport, IsFenced, LastVote, PeerAddresses, PeerResponse, PeerResult, Refusal, RemainingTtls,
+    ServiceResponse, SessionRenewed, TransferStarted,
 };
 
 use super::consistency::Consistency;
@@ -26,9 +28,9 @@ use crate::raft_types::{LeaderId, NodeInfo};
 use crate::storage::codec;
 use crate::telemetry::trace::Parent;
 use konsul_state::{DecodeError, Reader, Writer};
-use response::{put_voted, voted};
+use response::{put_last_vote, read_last_vote};
 
-const VERSION: u8 = 1;
+const MESSAGE_VERSION: u8 = 1;
 
 /// Upper bound of the traces that a forwarded group of commands names.
 pub(super) const TRACES_MAX: usize = 16;
@@ -38,50 +40,54 @@ pub(super) const TRACES_MAX: usize = 16;
 pub(super) enum Request<'a> {
     /// Proposes an encoded command.
     Propose { command: &'a [u8] },
-    /// Proposes a command as part of these traces. Earlier releases answer [`Refusal::Unreadable`].
+    /// Proposes a command as part of these traces. Earlier releases answer [`Refusal::UnreadableRequest`].
     ProposeTraced { parents: Vec<Parent>, command: &'a [u8] },
     /// Asks for the index that a read of this consistency has to wait for. For a strong read, it names the leader that the asking node last
     /// voted for, which earlier releases neither send nor read.
-    ReadIndex { consistency: Consistency, voted: Option<LeaderId> },
+    ReadIndex { consistency: Consistency, last_vote: Option<LeaderId> },
     /// Transfers leadership to this node.
-    Transfer { to: u64 },
+    TransferLeadership { successor_id: u64 },
     /// Changes the members of the cluster or their votes.
-    Change { request: MembershipRequest },
+    ChangeMembership { request: MembershipRequest },
     /// Announces the address of the asking node, and asks whether it still belongs to the cluster. Earlier releases neither send nor read
     /// the process.
-    Greet { info: NodeInfo, process: Option<ProcessId> },
+    Announce { info: NodeInfo, run_id: Option<ProcessRunId> },
     /// Asks for the last report of the leader's autopilot.
     AutopilotReport,
     /// Asks a node for the report about its state and its binary.
     MemberReport,
-    /// Asks a node to fetch that report from another member. Versions before 0.5.0 answer [`Refusal::Unreadable`].
-    RelayReport { id: u64 },
+    /// Asks a node to fetch that report from another member. Versions before 0.5.0 answer [`Refusal::UnreadableRequest`].
+    RelayMemberReport { id: u64 },
     /// Sends the digest that a majority of the voters holds at a check point.
-    Verdict { verdict: Verdict },
+    MajorityDigest { majority: MajorityDigest },
     /// Compares the states of all members now.
-    Compare,
-    /// Asks for the leader that the node last voted for. Earlier releases answer [`Refusal::Unreadable`].
+    CompareStates,
+    /// Asks for the leader that the node last voted for. Earlier releases answer [`Refusal::UnreadableRequest`].
     LastVote,
-    /// Asks for the process number of the node. Earlier releases answer [`Refusal::Unreadable`].
-    Process,
-    /// Sends the leader's knowledge of the disk of each member. Earlier releases answer [`Refusal::Unreadable`].
-    Disks { seen: Vec<(u64, DiskState)> },
+    /// Asks for the process number of the node. Earlier releases answer [`Refusal::UnreadableRequest`].
+    ProcessRunId,
+    /// Sends the leader's knowledge of the disk of each member. Earlier releases answer [`Refusal::UnreadableRequest`].
+    ShareDiskStates { disk_by_node: Vec<(u64, DiskState)> },
     /// Renews the session of a client. This request and the next one exist since cluster version 3.
     RenewSession { session: [u8; 16] },
     /// Asks for the remaining time of these sessions if they are not renewed.
-    SessionTimes { sessions: Vec<[u8; 16]> },
-    /// Asks the leader for the index of the newest revocation of permissions. Earlier releases answer [`Refusal::Unreadable`].
+    RemainingTtls { sessions: Vec<[u8; 16]> },
+    /// Asks the leader for the index of the newest revocation of permissions. Earlier releases answer [`Refusal::UnreadableRequest`].
     RevocationIndex,
-    /// Asks for the addresses at which the node connects to the other members. Earlier releases answer [`Refusal::Unreadable`].
-    Addresses,
+    /// Asks for the addresses at which the node connects to the other members. Earlier releases answer [`Refusal::UnreadableRequest`].
+    PeerAddresses,
     /// Carries a request for the [`super::MemberService`], which is not about consensus.
-    Member { request: &'a [u8] },
+    MemberService { request: &'a [u8] },
 }
 
-fn version(from: &mut Reader<'_>) -> Result<(), DecodeError> {
+fn check_message_version(from: &mut Reader<'_>) -> Result<(), DecodeError> {
     match from.u8("version")? {
-        VERSION => Ok(()),
-        found => Err(DecodeError::Unknown { what: "forward version", found: found.into(), known: VERSION.into() }),
+        MESSAGE_VERSION => Ok(()),
+        found => Err(DecodeError::Unknown {
+            what: "forward version",
+            found: found.into(),
+            known_max: MESSAGE_VERSION.into(),
+        }),
     }
 }
 
@@ -99,48 +105,48 @@ impl<'a> Request<'a> {
                 parents.iter().for_each(|parent| out.raw(&parent.to_bytes()));
                 out.raw(command);
             }
-            Request::ReadIndex { consistency, voted } => {
+            Request::ReadIndex { consistency, last_vote } => {
                 out.u8(1);
                 out.bool(*consistency == Consistency::Strong);
-                put_voted(&mut out, *voted);
+                put_last_vote(&mut out, *last_vote);
             }
-            Request::Transfer { to } => {
+            Request::TransferLeadership { successor_id } => {
                 out.u8(2);
-                out.u64(*to);
+                out.u64(*successor_id);
             }
-            Request::Change { request } => {
+            Request::ChangeMembership { request } => {
                 out.u8(16);
                 membership::put_request(&mut out, request);
             }
-            Request::Greet { info, process } => {
+            Request::Announce { info, run_id } => {
                 out.u8(17);
                 codec::put_node(&mut out, info);
-                if let Some(process) = process {
-                    out.u64(process.0);
+                if let Some(run_id) = run_id {
+                    out.u64(run_id.0);
                 }
             }
             Request::AutopilotReport => out.u8(18),
             Request::MemberReport => out.u8(19),
-            Request::Verdict { verdict } => {
+            Request::MajorityDigest { majority } => {
                 out.u8(20);
-                verdict.put(&mut out);
+                majority.put(&mut out);
             }
-            Request::Compare => out.u8(21),
+            Request::CompareStates => out.u8(21),
             Request::LastVote => out.u8(22),
-            Request::Process => out.u8(23),
-            Request::Disks { seen } => put_disks(&mut out, seen),
+            Request::ProcessRunId => out.u8(23),
+            Request::ShareDiskStates { disk_by_node } => put_disk_states(&mut out, disk_by_node),
             Request::RenewSession { session } => {
                 out.u8(25);
                 out.raw(session);
             }
-            Request::SessionTimes { sessions } => put_sessions(&mut out, sessions),
+            Request::RemainingTtls { sessions } => put_sessions(&mut out, sessions),
             Request::RevocationIndex => out.u8(27),
-            Request::Addresses => out.u8(28),
-            Request::RelayReport { id } => {
+            Request::PeerAddresses => out.u8(28),
+            Request::RelayMemberReport { id } => {
                 out.u8(29);
                 out.u64(*id);
             }
-            Request::Member { request } => {
+            Request::MemberService { request } => {
                 out.u8(3);
                 out.raw(request);
             }
@@ -150,35 +156,35 @@ impl<'a> Request<'a> {
 
     pub(super) fn decode(bytes: &'a [u8]) -> Result<Request<'a>, DecodeError> {
         let mut from = Reader::new(bytes);
-        version(&mut from)?;
+        check_message_version(&mut from)?;
         match from.u8("request kind")? {
             0 => Ok(Request::Propose { command: from.rest() }),
             1 => {
                 let strong = from.bool("strong")?;
                 let consistency = if strong { Consistency::Strong } else { Consistency::Leader };
-                Ok(Request::ReadIndex { consistency, voted: voted(&mut from)? })
+                Ok(Request::ReadIndex { consistency, last_vote: read_last_vote(&mut from)? })
             }
-            2 => Ok(Request::Transfer { to: from.u64("node id")? }),
-            3 => Ok(Request::Member { request: from.rest() }),
-            4 => Ok(Request::ProposeTraced { parents: parents(&mut from)?, command: from.rest() }),
-            16 => Ok(Request::Change { request: membership::request(&mut from)? }),
-            17 => Ok(Request::Greet { info: codec::node(&mut from)?, process: process(&mut from)? }),
+            2 => Ok(Request::TransferLeadership { successor_id: from.u64("node id")? }),
+            3 => Ok(Request::MemberService { request: from.rest() }),
+            4 => Ok(Request::ProposeTraced { parents: read_trace_parents(&mut from)?, command: from.rest() }),
+            16 => Ok(Request::ChangeMembership { request: membership::read_request(&mut from)? }),
+            17 => Ok(Request::Announce { info: codec::read_node(&mut from)?, run_id: read_run_id(&mut from)? }),
             18 => Ok(Request::AutopilotReport),
             19 => Ok(Request::MemberReport),
-            20 => Ok(Request::Verdict { verdict: Verdict::read(&mut from)? }),
-            21 => Ok(Request::Compare),
+            20 => Ok(Request::MajorityDigest { majority: MajorityDigest::read(&mut from)? }),
+            21 => Ok(Request::CompareStates),
             22 => Ok(Request::LastVote),
-            23 => Ok(Request::Process),
+            23 => Ok(Request::ProcessRunId),
             24 => {
                 let disk = |from: &mut Reader<'_>| Ok((from.u64("node id")?, DiskState::decode(from)?));
-                Ok(Request::Disks { seen: from.list("disks", disk)? })
+                Ok(Request::ShareDiskStates { disk_by_node: from.list("disks", disk)? })
             }
             25 => Ok(Request::RenewSession { session: from.array("session")? }),
-            26 => Ok(Request::SessionTimes { sessions: from.list("sessions", |from| from.array("session"))? }),
+            26 => Ok(Request::RemainingTtls { sessions: from.list("sessions", |from| from.array("session"))? }),
             27 => Ok(Request::RevocationIndex),
-            28 => Ok(Request::Addresses),
-            29 => Ok(Request::RelayReport { id: from.u64("node id")? }),
-            found => Err(DecodeError::Unknown { what: "request kind", found: found.into(), known: 29 }),
+            28 => Ok(Request::PeerAddresses),
+            29 => Ok(Request::RelayMemberReport { id: from.u64("node id")? }),
+            found => Err(DecodeError::Unknown { what: "request kind", found: found.into(), known_max: 29 }),
         }
     }
 }
@@ -186,11 +192,11 @@ impl<'a> Request<'a> {
 /// Returns a writer that contains the version, with which every message begins.
 fn versioned_writer() -> Writer {
     let mut out = Writer::new();
-    out.u8(VERSION);
+    out.u8(MESSAGE_VERSION);
     out
 }
 
-fn put_disks(out: &mut Writer, seen: &[(u64, DiskState)]) {
+fn put_disk_states(out: &mut Writer, seen: &[(u64, DiskState)]) {
     out.u8(24);
     out.usize(seen.len());
     for (id, state) in seen {
@@ -206,11 +212,11 @@ fn put_sessions(out: &mut Writer, sessions: &[[u8; 16]]) {
 }
 
 /// Reads the process number at the end of a message, if there is one.
-fn process(from: &mut Reader<'_>) -> Result<Option<ProcessId>, DecodeError> {
-    if from.rest().is_empty() { Ok(None) } else { from.u64("process").map(|id| Some(ProcessId(id))) }
+fn read_run_id(from: &mut Reader<'_>) -> Result<Option<ProcessRunId>, DecodeError> {
+    if from.rest().is_empty() { Ok(None) } else { from.u64("process").map(|id| Some(ProcessRunId(id))) }
 }
 
-fn parents(from: &mut Reader<'_>) -> Result<Vec<Parent>, DecodeError> {
+fn read_trace_parents(from: &mut Reader<'_>) -> Result<Vec<Parent>, DecodeError> {
     let count = from.usize("number of traces")?;
     if count > TRACES_MAX {
         return Err(DecodeError::Invalid { what: "number of traces" });
@@ -222,8 +228,8 @@ fn parents(from: &mut Reader<'_>) -> Result<Vec<Parent>, DecodeError> {
     (0..count).map(|_| parent(from)).collect()
 }
 
-fn unknown(what: &'static str, found: u8, known: u8) -> DecodeError {
-    DecodeError::Unknown { what, found: found.into(), known: known.into() }
+fn unknown_tag_error(what: &'static str, found: u8, known: u8) -> DecodeError {
+    DecodeError::Unknown { what, found: found.into(), known_max: known.into() }
 }
 
 #[cfg(test)]

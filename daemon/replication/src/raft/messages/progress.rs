@@ -8,14 +8,14 @@ use std::time::Duration;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
     /// How long the oldest entry has waited to be applied, and on the leader, to be committed.
-    pub waited: Duration,
+    pub oldest_entry_wait: Duration,
     /// The wait from which on the member is stalled.
-    pub limit: Duration,
+    pub stall_threshold: Duration,
     /// The reason why it would refuse the next entry. In an idle cluster, no entry shows that.
     pub refusal: Option<EntryRefusal>,
     /// How often it gave up leadership for lack of progress in the last ten minutes. The next leader discards the entries that waited, so
     /// only this number shows a fault that concerns some writes.
-    pub handovers: usize,
+    pub recent_handovers: usize,
 }
 
 /// The reason why a member stores no entries.
@@ -27,45 +27,45 @@ pub enum EntryRefusal {
 
 impl Progress {
     pub fn is_stalled(&self) -> bool {
-        self.waited >= self.limit
+        self.oldest_entry_wait >= self.stall_threshold
     }
 
     /// Describes the wait if the member is stalled.
-    pub fn stall(&self) -> Option<String> {
-        self.is_stalled().then(|| format!("a log entry has waited for {} s", self.waited.as_secs()))
+    pub fn stall_description(&self) -> Option<String> {
+        self.is_stalled().then(|| format!("a log entry has waited for {} s", self.oldest_entry_wait.as_secs()))
     }
 
     /// Returns the reason why the cluster cannot count on the member, if there is one.
-    pub fn fault(&self) -> Option<String> {
+    pub fn unhealthy_reason(&self) -> Option<String> {
         match self.refusal {
             Some(EntryRefusal::DiskFull) => Some("its disk is full".to_owned()),
             Some(EntryRefusal::DiskReadOnly) => Some("its disk is read-only".to_owned()),
-            None => self.stall(),
+            None => self.stall_description(),
         }
     }
 
     pub(super) fn put(&self, out: &mut Writer) {
-        out.u64(millis(self.waited));
-        out.u64(millis(self.limit));
+        out.u64(millis(self.oldest_entry_wait));
+        out.u64(millis(self.stall_threshold));
         out.u8(match self.refusal {
             None => 0,
             Some(EntryRefusal::DiskFull) => 1,
             Some(EntryRefusal::DiskReadOnly) => 2,
         });
-        out.usize(self.handovers);
+        out.usize(self.recent_handovers);
     }
 
     pub(super) fn read(from: &mut Reader<'_>) -> Result<Progress, DecodeError> {
         Ok(Progress {
-            waited: Duration::from_millis(from.u64("wait")?),
-            limit: Duration::from_millis(from.u64("limit of the wait")?),
+            oldest_entry_wait: Duration::from_millis(from.u64("wait")?),
+            stall_threshold: Duration::from_millis(from.u64("limit of the wait")?),
             refusal: match from.u8("refusal")? {
                 0 => None,
                 1 => Some(EntryRefusal::DiskFull),
                 2 => Some(EntryRefusal::DiskReadOnly),
-                found => return Err(DecodeError::Unknown { what: "refusal", found: found.into(), known: 2 }),
+                found => return Err(DecodeError::Unknown { what: "refusal", found: found.into(), known_max: 2 }),
             },
-            handovers: from.usize("hand-overs")?,
+            recent_handovers: from.usize("hand-overs")?,
         })
     }
 }

@@ -63,7 +63,7 @@ pub(super) fn put_error(out: &mut Writer, error: &NotCommitted) {
     }
 }
 
-pub(super) fn error(from: &mut Reader<'_>) -> Result<NotCommitted, DecodeError> {
+pub(super) fn read_error(from: &mut Reader<'_>) -> Result<NotCommitted, DecodeError> {
     Ok(match from.u8("error kind")? {
         0 => NotCommitted::NoLeader { waited_ms: from.u64("wait")? },
         1 => NotCommitted::OutcomeUnknown { waited_ms: from.u64("wait")? },
@@ -75,6 +75,6 @@ pub(super) fn error(from: &mut Reader<'_>) -> Result<NotCommitted, DecodeError> 
         3 => NotCommitted::ReadOnly { reason: from.str("reason")?.to_owned() },
         4 => NotCommitted::TooLarge { bytes: from.usize("bytes")?, max_bytes: from.usize("limit")? },
         5 => NotCommitted::Stopping,
-        found => return Err(DecodeError::Unknown { what: "error kind", found: found.into(), known: 5 }),
+        found => return Err(DecodeError::Unknown { what: "error kind", found: found.into(), known_max: 5 }),
     })
 }

@@ -1,10 +1,10 @@
 //! The responses to requests. Each request has a response type of its own, so the asking node never receives the response to another
 //! request.
 
-use super::comparison::{Comparison, MemberReport, NotCompared};
-use super::membership::{self, MemberStanding, MembershipError, MembershipOutcome, ProcessId};
+use super::comparison::{ComparisonResult, MemberReport, NotCompared};
+use super::membership::{self, MembershipError, MembershipOutcome, MembershipStatus, ProcessRunId};
 use super::proposal::{self, Committed, NotCommitted};
-use super::{version, versioned_writer};
+use super::{check_message_version, versioned_writer};
 use crate::raft_types::LeaderId;
 use bytes::Bytes;
 use konsul_api::time::millis;
@@ -25,7 +25,7 @@ pub(in crate::raft) enum Refusal {
     NotLeader,
     /// The request could not be read, because it is from another version.
     #[error("it does not understand the request: {0}")]
-    Unreadable(String),
+    UnreadableRequest(String),
 }
 
 /// The response to one kind of request.
@@ -44,9 +44,9 @@ pub(in crate::raft) trait PeerResponse: Sized {
 
     fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut from = Reader::new(bytes);
-        version(&mut from)?;
+        check_message_version(&mut from)?;
         let kind = from.u8("answer kind")?;
-        let unknown = DecodeError::Unknown { what: "answer kind", found: kind.into(), known: KIND_MAX.into() };
+        let unknown = DecodeError::Unknown { what: "answer kind", found: kind.into(), known_max: KIND_MAX.into() };
         Self::read(kind, &mut from).unwrap_or(Err(unknown))
     }
 }
@@ -69,7 +69,7 @@ impl PeerResponse for Refusal {
     fn put(&self, out: &mut Writer) {
         match self {
             Refusal::NotLeader => out.u8(4),
-            Refusal::Unreadable(why) => {
+            Refusal::UnreadableRequest(why) => {
                 out.u8(5);
                 out.str(why);
             }
@@ -79,7 +79,7 @@ impl PeerResponse for Refusal {
     fn read(kind: u8, from: &mut Reader<'_>) -> Option<Result<Refusal, DecodeError>> {
         match kind {
             4 => Some(Ok(Refusal::NotLeader)),
-            5 => Some(from.str("reason").map(|why| Refusal::Unreadable(why.to_owned()))),
+            5 => Some(from.str("reason").map(|why| Refusal::UnreadableRequest(why.to_owned()))),
             _ => None,
         }
     }
@@ -91,11 +91,11 @@ pub(in crate::raft) struct TransferStarted;
 
 /// The last report of the leader's autopilot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::raft) struct Report(pub(in crate::raft) Bytes);
+pub(in crate::raft) struct EncodedAutopilotReport(pub(in crate::raft) Bytes);
 
 /// Whether the answering node is fenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) struct Fenced(pub(in crate::raft) bool);
+pub(in crate::raft) struct IsFenced(pub(in crate::raft) bool);
 
 /// The leader that the answering node last voted for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,11 +107,11 @@ pub(in crate::raft) struct SessionRenewed(pub(in crate::raft) bool);
 
 /// The remaining times. `None` means that a session does not end by itself, or has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::raft) struct SessionTimes(pub(in crate::raft) Vec<Option<Duration>>);
+pub(in crate::raft) struct RemainingTtls(pub(in crate::raft) Vec<Option<Duration>>);
 
 /// The address at which the answering node connects to each member, by node id.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::raft) struct Addresses(pub(in crate::raft) Vec<(u64, String)>);
+pub(in crate::raft) struct PeerAddresses(pub(in crate::raft) Vec<(u64, String)>);
 
 /// The response of the [`crate::raft::MemberService`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -135,33 +135,37 @@ macro_rules! impl_response {
     };
 }
 
-impl_response!(0, Committed, put_committed, committed);
-impl_response!(1, NotCommitted, |error, out| proposal::put_error(out, error), proposal::error);
+impl_response!(0, Committed, put_committed, read_committed);
+impl_response!(1, NotCommitted, |error, out| proposal::put_error(out, error), proposal::read_error);
 impl_response!(2, Index, |index, out| out.u64(index.get()), |from| from.u64("read index").map(Index::new));
 impl_response!(3, TransferStarted, |_, _| {}, |_| Ok(TransferStarted));
-impl_response!(6, ServiceResponse, |response, out| out.raw(&response.0), |from| Ok(ServiceResponse(rest(from))));
+impl_response!(6, ServiceResponse, |response, out| out.raw(&response.0), |from| Ok(ServiceResponse(
+    read_remaining_bytes(from)
+)));
 impl_response!(16, MembershipOutcome, |done, out| membership::put_outcome(out, done), membership::read_outcome);
 impl_response!(
     17,
     MembershipError,
     |error, out| membership::put_membership_error(out, error),
-    membership::membership_error
+    membership::read_membership_error
 );
-impl_response!(18, MemberStanding, |standing, out| out.u8(standing.byte()), |from| MemberStanding::from_byte(
+impl_response!(18, MembershipStatus, |standing, out| out.u8(standing.to_byte()), |from| MembershipStatus::from_byte(
     from.u8("standing")?
 ));
-impl_response!(19, Report, |report, out| out.raw(&report.0), |from| Ok(Report(rest(from))));
+impl_response!(19, EncodedAutopilotReport, |report, out| out.raw(&report.0), |from| Ok(EncodedAutopilotReport(
+    read_remaining_bytes(from)
+)));
 impl_response!(20, MemberReport, MemberReport::put, MemberReport::read);
-impl_response!(21, Fenced, |fenced, out| out.bool(fenced.0), |from| from.bool("fenced").map(Fenced));
-impl_response!(22, Comparison, Comparison::put, Comparison::read);
+impl_response!(21, IsFenced, |fenced, out| out.bool(fenced.0), |from| from.bool("fenced").map(IsFenced));
+impl_response!(22, ComparisonResult, ComparisonResult::put, ComparisonResult::read);
 impl_response!(23, NotCompared, |error, out| out.str(&error.0), |from| Ok(NotCompared(from.str("reason")?.to_owned())));
-impl_response!(24, LastVote, |vote, out| put_voted(out, vote.0), |from| voted(from).map(LastVote));
-impl_response!(25, ProcessId, |process, out| out.u64(process.0), |from| from.u64("process").map(ProcessId));
+impl_response!(24, LastVote, |vote, out| put_last_vote(out, vote.0), |from| read_last_vote(from).map(LastVote));
+impl_response!(25, ProcessRunId, |process, out| out.u64(process.0), |from| from.u64("process").map(ProcessRunId));
 impl_response!(26, SessionRenewed, |renewed, out| out.bool(renewed.0), |from| from.bool("session").map(SessionRenewed));
-impl_response!(27, SessionTimes, put_times, times);
-impl_response!(28, Addresses, put_addresses, addresses);
+impl_response!(27, RemainingTtls, put_remaining_ttls, read_remaining_ttls);
+impl_response!(28, PeerAddresses, put_addresses, read_addresses);
 
-fn rest(from: &mut Reader<'_>) -> Bytes {
+fn read_remaining_bytes(from: &mut Reader<'_>) -> Bytes {
     Bytes::copy_from_slice(from.rest())
 }
 
@@ -170,23 +174,23 @@ fn put_committed(committed: &Committed, out: &mut Writer) {
     committed.outcome.encode(out);
 }
 
-fn committed(from: &mut Reader<'_>) -> Result<Committed, DecodeError> {
+fn read_committed(from: &mut Reader<'_>) -> Result<Committed, DecodeError> {
     let index = Index::new(from.u64("log index")?);
     Ok(Committed { index, outcome: Outcome::decode(from)? })
 }
 
-fn put_times(times: &SessionTimes, out: &mut Writer) {
+fn put_remaining_ttls(times: &RemainingTtls, out: &mut Writer) {
     out.usize(times.0.len());
     // Zero stands for `None`, so each duration is increased by one.
     times.0.iter().for_each(|left| out.u64(left.map_or(0, |left| millis(left).saturating_add(1))));
 }
 
-fn times(from: &mut Reader<'_>) -> Result<SessionTimes, DecodeError> {
+fn read_remaining_ttls(from: &mut Reader<'_>) -> Result<RemainingTtls, DecodeError> {
     let left = |from: &mut Reader<'_>| Ok(from.u64("time")?.checked_sub(1).map(Duration::from_millis));
-    from.list("times", left).map(SessionTimes)
+    from.list("times", left).map(RemainingTtls)
 }
 
-fn put_addresses(addresses: &Addresses, out: &mut Writer) {
+fn put_addresses(addresses: &PeerAddresses, out: &mut Writer) {
     out.usize(addresses.0.len());
     for (id, address) in &addresses.0 {
         out.u64(*id);
@@ -194,20 +198,20 @@ fn put_addresses(addresses: &Addresses, out: &mut Writer) {
     }
 }
 
-fn addresses(from: &mut Reader<'_>) -> Result<Addresses, DecodeError> {
+fn read_addresses(from: &mut Reader<'_>) -> Result<PeerAddresses, DecodeError> {
     let one = |from: &mut Reader<'_>| Ok((from.u64("node id")?, from.str("address")?.to_owned()));
-    from.list("addresses", one).map(Addresses)
+    from.list("addresses", one).map(PeerAddresses)
 }
 
 /// Appends the vote, if there is one, at the end of a message.
-pub(super) fn put_voted(out: &mut Writer, voted: Option<LeaderId>) {
+pub(super) fn put_last_vote(out: &mut Writer, voted: Option<LeaderId>) {
     if let Some(voted) = voted {
         out.u64(voted.term);
         out.u64(voted.node_id);
     }
 }
 
-pub(super) fn voted(from: &mut Reader<'_>) -> Result<Option<LeaderId>, DecodeError> {
+pub(super) fn read_last_vote(from: &mut Reader<'_>) -> Result<Option<LeaderId>, DecodeError> {
     if from.rest().is_empty() {
         return Ok(None);
     }

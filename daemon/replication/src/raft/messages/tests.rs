@@ -9,31 +9,37 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 const NO_PROGRESS: Progress = Progress {
-    waited: Duration::from_millis(300),
-    limit: Duration::from_millis(7),
+    oldest_entry_wait: Duration::from_millis(300),
+    stall_threshold: Duration::from_millis(7),
     refusal: Some(EntryRefusal::DiskReadOnly),
-    handovers: 3,
+    recent_handovers: 3,
 };
 
 fn stalled_disk() -> DiskSpeed {
-    DiskSpeed { slowest: Duration::from_millis(300), slowest_now: Duration::from_millis(7), stall: Some("w".into()) }
+    DiskSpeed {
+        slowest_recent_write: Duration::from_millis(300),
+        slowest_write_last_2s: Duration::from_millis(7),
+        stall_description: Some("w".into()),
+    }
 }
 
 #[test]
 fn membership_requests_have_a_stable_encoding() {
-    let info = NodeInfo { name: "a".into(), rpc: "h:1".into(), http: "u".into() };
-    let change = |op, force| Request::Change { request: MembershipRequest { op, node: "n3".into(), force } };
+    let info = NodeInfo { name: "a".into(), peer_address: "h:1".into(), http_url: "u".into() };
+    let change = |op, force| Request::ChangeMembership {
+        request: MembershipRequest { op, node_id_or_name: "n3".into(), force },
+    };
     let table = [
         (change(MembershipOp::Leave, false), "011000026e3300"),
         (change(MembershipOp::Remove, true), "011001026e3301"),
         (change(MembershipOp::Promote, false), "011002026e3300"),
         (change(MembershipOp::Demote, false), "011003026e3300"),
-        (Request::Greet { info: info.clone(), process: None }, "0111016103683a310175"),
-        (Request::Greet { info, process: Some(ProcessId(300)) }, "0111016103683a310175ac02"),
-        (Request::Process, "0117"),
+        (Request::Announce { info: info.clone(), run_id: None }, "0111016103683a310175"),
+        (Request::Announce { info, run_id: Some(ProcessRunId(300)) }, "0111016103683a310175ac02"),
+        (Request::ProcessRunId, "0117"),
         (Request::AutopilotReport, "0112"),
-        (Request::Addresses, "011c"),
-        (Request::RelayReport { id: 3 }, "011d03"),
+        (Request::PeerAddresses, "011c"),
+        (Request::RelayMemberReport { id: 3 }, "011d03"),
     ];
     for (request, bytes) in table {
         let encoded = request.encode();
@@ -50,15 +56,16 @@ fn assert_encoding(response: impl PeerResponse + PartialEq + Debug, bytes: &str)
 
 #[test]
 fn membership_responses_have_a_stable_encoding() {
-    let done = |done| MembershipOutcome { id: 3, name: "c".into(), done, voters: 2, tolerance: 0 };
-    assert_encoding(done(Completion::Now), "01100301630002 00");
-    assert_encoding(done(Completion::Already), "01100301630102 00");
-    assert_encoding(done(Completion::Later("w".into())), "0110030163020177 0200");
+    let completion =
+        |completion| MembershipOutcome { id: 3, name: "c".into(), completion, voter_count: 2, failure_tolerance: 0 };
+    assert_encoding(completion(Completion::Now), "01100301630002 00");
+    assert_encoding(completion(Completion::Already), "01100301630102 00");
+    assert_encoding(completion(Completion::Later("w".into())), "0110030163020177 0200");
     let errors = [
         (MembershipError::NoLeader { waited_ms: 5 }, "01110005"),
         (MembershipError::NoSuchMember { node: "x".into(), members: "a".into() }, "01110101780161"),
         (MembershipError::Refused { why: "w".into(), force_helps: true }, "011102017701"),
-        (MembershipError::Unknown { waited_ms: 7 }, "01110307"),
+        (MembershipError::OutcomeUnknown { waited_ms: 7 }, "01110307"),
         (MembershipError::Failed { why: "w".into() }, "0111040177"),
     ];
     for (error, bytes) in errors {
@@ -66,12 +73,12 @@ fn membership_responses_have_a_stable_encoding() {
         assert_encoding(PeerResult::Ok(Err::<MembershipOutcome, _>(error)), bytes);
     }
     let standings =
-        [MemberStanding::Member, MemberStanding::Unknown, MemberStanding::Removed, MemberStanding::Duplicate];
+        [MembershipStatus::Member, MembershipStatus::Unknown, MembershipStatus::Removed, MembershipStatus::Duplicate];
     for (standing, bytes) in standings.into_iter().zip(["011200", "011201", "011202", "011203"]) {
         assert_encoding(standing, bytes);
     }
-    assert_encoding(ProcessId(300), "0119ac02");
-    assert_encoding(Report(Bytes::from_static(b"r")), "011372");
+    assert_encoding(ProcessRunId(300), "0119ac02");
+    assert_encoding(EncodedAutopilotReport(Bytes::from_static(b"r")), "011372");
 }
 
 #[test]
@@ -79,7 +86,7 @@ fn leadership_responses_and_refusals_have_a_stable_encoding() {
     assert_encoding(PeerResult::Ok(Index::new(300)), "0102ac02");
     assert_encoding(TransferStarted, "0103");
     assert_encoding(Refusal::NotLeader, "0104");
-    assert_encoding(PeerResult::<Index>::Err(Refusal::Unreadable("w".into())), "01050177");
+    assert_encoding(PeerResult::<Index>::Err(Refusal::UnreadableRequest("w".into())), "01050177");
     assert_encoding(ServiceResponse(Bytes::from_static(b"a")), "010661");
     assert_encoding(LastVote(Some(LeaderId { term: 300, node_id: 2 })), "0118ac0202");
     assert_encoding(LastVote(None), "0118");
@@ -94,43 +101,46 @@ fn leadership_responses_and_refusals_have_a_stable_encoding() {
 fn comparison_messages_have_a_stable_encoding() {
     let at = |byte| IndexedDigest { index: Index::new(300), digest: Digest([byte; 32]) };
     let (digest, other) = ("07".repeat(32), "08".repeat(32));
-    let request = Request::Verdict { verdict: Verdict { check_point: at(7), agreeing: 2, voters: 3 } };
+    let request =
+        Request::MajorityDigest { majority: MajorityDigest { check_point: at(7), agreeing_voters: 2, voter_count: 3 } };
     assert_eq!(hex(&request.encode()), format!("0114ac02{digest}0203"));
-    for (request, bytes) in [(Request::MemberReport, "0113"), (Request::Compare, "0115")] {
+    for (request, bytes) in [(Request::MemberReport, "0113"), (Request::CompareStates, "0115")] {
         assert_eq!(hex(&request.encode()), bytes);
         assert_eq!(Request::decode(&request.encode()), Ok(request));
     }
     assert_eq!(Request::decode(&request.encode()), Ok(request));
     let of = |taken, fence, has_space| MemberReport {
         binary_version: "1".into(),
-        versions: (1, 2),
+        supported_versions: (1, 2),
         digest: taken,
         fence,
         has_space,
-        speed: None,
+        disk_speed: None,
         progress: None,
     };
-    let compared = |name: &str, digest, fenced| MemberDigest { id: 3, name: name.into(), voter: true, digest, fenced };
+    let compared =
+        |name: &str, digest, is_fenced| MemberDigest { id: 3, name: name.into(), is_voter: true, digest, is_fenced };
     let members = vec![compared("c", Ok(Digest([8; 32])), true), compared("d", Err("w".to_owned()), false)];
-    let comparison = Comparison { index: Index::new(300), at_ms: 5, agreed: Some(Digest([7; 32])), members };
+    let comparison =
+        ComparisonResult { index: Index::new(300), at_ms: 5, majority_digest: Some(Digest([7; 32])), members };
     assert_encoding(of(None, FenceStatus::Unfenced, None), "01140131010200 00");
     assert_encoding(of(Some(at(7)), FenceStatus::WantsRecheck, None), &format!("01140131010201ac02{digest}02"));
     assert_encoding(of(None, FenceStatus::Unfenced, Some(true)), "01140131010200 00 01");
-    let speed = Some(stalled_disk());
+    let disk_speed = Some(stalled_disk());
     assert_encoding(
-        MemberReport { speed, ..of(None, FenceStatus::Unfenced, Some(true)) },
+        MemberReport { disk_speed, ..of(None, FenceStatus::Unfenced, Some(true)) },
         "01140131010200 00 01 ac02 07 010177",
     );
     assert_encoding(
         MemberReport {
-            speed: Some(stalled_disk()),
+            disk_speed: Some(stalled_disk()),
             progress: Some(NO_PROGRESS),
             ..of(None, FenceStatus::Unfenced, Some(true))
         },
         "01140131010200 00 01 ac02 07 010177 ac02 07 02 03",
     );
-    assert_encoding(Fenced(true), "011501");
-    assert_encoding(Addresses(vec![(3, "h:1".to_owned())]), "011c01 03 03683a31");
+    assert_encoding(IsFenced(true), "011501");
+    assert_encoding(PeerAddresses(vec![(3, "h:1".to_owned())]), "011c01 03 03683a31");
     assert_encoding(comparison, &format!("0116ac0205 01{digest} 02 0301630101{other}01 030164010001 7700"));
     assert_encoding(NotCompared("w".into()), "01170177");
 }
@@ -138,9 +148,9 @@ fn comparison_messages_have_a_stable_encoding() {
 #[test]
 fn the_encoding_of_disk_states_does_not_change() {
     let vote = Some(LeaderId { term: 5, node_id: 2 });
-    let last = Some(LogId::new(CommittedLeaderId { term: 5, node_id: 2 }, 300));
-    let seen = vec![(1, DiskState { vote, last }), (3, DiskState { vote, last: None })];
-    let request = Request::Disks { seen };
+    let last_log_id = Some(LogId::new(CommittedLeaderId { term: 5, node_id: 2 }, 300));
+    let disk_by_node = vec![(1, DiskState { vote, last_log_id }), (3, DiskState { vote, last_log_id: None })];
+    let request = Request::ShareDiskStates { disk_by_node };
     assert_eq!(hex(&request.encode()), "011802010105020105 02ac0203010502 00".replace(' ', ""));
     assert_eq!(Request::decode(&request.encode()), Ok(request));
 }
@@ -151,7 +161,7 @@ fn session_requests_have_a_stable_encoding() {
     let left = vec![None, Some(Duration::ZERO), Some(Duration::from_millis(299))];
     let requests = [
         (Request::RenewSession { session: [1; 16] }, format!("0119{one}")),
-        (Request::SessionTimes { sessions: vec![[1; 16], [2; 16]] }, format!("011a02{one}{two}")),
+        (Request::RemainingTtls { sessions: vec![[1; 16], [2; 16]] }, format!("011a02{one}{two}")),
         (Request::RevocationIndex, "011b".to_owned()),
     ];
     for (request, bytes) in requests {
@@ -159,7 +169,7 @@ fn session_requests_have_a_stable_encoding() {
         assert_eq!(Request::decode(&request.encode()), Ok(request));
     }
     assert_encoding(SessionRenewed(true), "011a01");
-    assert_encoding(SessionTimes(left), "011b030001ac02");
+    assert_encoding(RemainingTtls(left), "011b030001ac02");
 }
 
 #[test]
@@ -179,9 +189,9 @@ fn a_traced_command_has_a_stable_encoding_and_a_bounded_number_of_traces() {
 #[test]
 fn the_vote_in_a_read_index_request_is_backward_compatible() {
     let request =
-        Request::ReadIndex { consistency: Consistency::Strong, voted: Some(LeaderId { term: 1, node_id: 2 }) };
+        Request::ReadIndex { consistency: Consistency::Strong, last_vote: Some(LeaderId { term: 1, node_id: 2 }) };
     assert!(request.encode().starts_with(&[1, 1, 1]));
-    let of_before = Request::ReadIndex { consistency: Consistency::Strong, voted: None };
+    let of_before = Request::ReadIndex { consistency: Consistency::Strong, last_vote: None };
     assert_eq!((Request::decode(&[1, 1, 1]), Request::decode(&request.encode())), (Ok(of_before), Ok(request)));
 }
 
@@ -191,9 +201,9 @@ fn unknown_versions_and_kinds_of_messages_are_refused() {
         assert!(Request::decode(bytes).is_err(), "{bytes:?}");
     }
     for bytes in [&[2, 18][..], &[1, 99], &[1, 18, 9], &[1, 17, 9]] {
-        assert!(PeerResult::<MemberStanding>::decode(bytes).is_err(), "{bytes:?}");
+        assert!(PeerResult::<MembershipStatus>::decode(bytes).is_err(), "{bytes:?}");
     }
-    assert!(PeerResult::<MemberStanding>::decode(&ProcessId(1).encode()).is_err(), "an answer to another request");
+    assert!(PeerResult::<MembershipStatus>::decode(&ProcessRunId(1).encode()).is_err(), "an answer to another request");
 }
 
 /// Decodes damaged copies of this response.
@@ -204,44 +214,53 @@ fn decode_mutated<A: PeerResponse>(response: A) {
 #[test]
 fn mangled_messages_of_members_are_refused_without_a_panic() {
     let parent = Parent::from_bytes(&[7; Parent::BYTES]).unwrap();
-    let info = NodeInfo { name: "a".into(), rpc: "h:1".into(), http: "u".into() };
-    let change = MembershipRequest { op: MembershipOp::Remove, node: "n3".into(), force: true };
+    let info = NodeInfo { name: "a".into(), peer_address: "h:1".into(), http_url: "u".into() };
+    let change = MembershipRequest { op: MembershipOp::Remove, node_id_or_name: "n3".into(), force: true };
     let check_point = IndexedDigest { index: Index::new(300), digest: Digest([7; 32]) };
     let requests = [
         Request::Propose { command: b"command" },
         Request::ProposeTraced { parents: vec![parent], command: b"command" },
-        Request::ReadIndex { consistency: Consistency::Strong, voted: Some(LeaderId { term: 300, node_id: 2 }) },
-        Request::Transfer { to: 300 },
-        Request::Change { request: change },
-        Request::Greet { info, process: Some(ProcessId(300)) },
-        Request::Verdict { verdict: Verdict { check_point, agreeing: 2, voters: 3 } },
-        Request::Disks { seen: vec![(3, DiskState { vote: Some(LeaderId { term: 300, node_id: 2 }), last: None })] },
-        Request::SessionTimes { sessions: vec![[1; 16], [2; 16]] },
-        Request::Member { request: b"request" },
+        Request::ReadIndex { consistency: Consistency::Strong, last_vote: Some(LeaderId { term: 300, node_id: 2 }) },
+        Request::TransferLeadership { successor_id: 300 },
+        Request::ChangeMembership { request: change },
+        Request::Announce { info, run_id: Some(ProcessRunId(300)) },
+        Request::MajorityDigest { majority: MajorityDigest { check_point, agreeing_voters: 2, voter_count: 3 } },
+        Request::ShareDiskStates {
+            disk_by_node: vec![(3, DiskState { vote: Some(LeaderId { term: 300, node_id: 2 }), last_log_id: None })],
+        },
+        Request::RemainingTtls { sessions: vec![[1; 16], [2; 16]] },
+        Request::MemberService { request: b"request" },
     ];
     fuzz(&requests.map(|request| request.encode()), |bytes| drop(Request::decode(bytes)));
-    let done =
-        MembershipOutcome { id: 3, name: "c".into(), done: Completion::Later("w".into()), voters: 2, tolerance: 0 };
-    let members = vec![MemberDigest { id: 3, name: "c".into(), voter: true, digest: Err("w".into()), fenced: false }];
-    let comparison = Comparison { index: Index::new(300), at_ms: 5, agreed: Some(check_point.digest), members };
+    let done = MembershipOutcome {
+        id: 3,
+        name: "c".into(),
+        completion: Completion::Later("w".into()),
+        voter_count: 2,
+        failure_tolerance: 0,
+    };
+    let members =
+        vec![MemberDigest { id: 3, name: "c".into(), is_voter: true, digest: Err("w".into()), is_fenced: false }];
+    let comparison =
+        ComparisonResult { index: Index::new(300), at_ms: 5, majority_digest: Some(check_point.digest), members };
     let examined = MemberReport {
         binary_version: "1".into(),
-        versions: (1, 2),
+        supported_versions: (1, 2),
         digest: Some(check_point),
         fence: FenceStatus::WantsRecheck,
         has_space: Some(false),
-        speed: Some(stalled_disk()),
+        disk_speed: Some(stalled_disk()),
         progress: Some(NO_PROGRESS),
     };
     let outcome = Outcome::Group(vec![Outcome::Written(true), Outcome::Refused("no".into())]);
     decode_mutated(Committed { index: Index::new(300), outcome });
     decode_mutated(NotCommitted::Busy { in_flight_bytes: 300, max_bytes: 400, retry_after_s: 1 });
-    decode_mutated(Refusal::Unreadable("why".into()));
+    decode_mutated(Refusal::UnreadableRequest("why".into()));
     decode_mutated(done);
     decode_mutated(MembershipError::NoSuchMember { node: "x".into(), members: "a".into() });
-    decode_mutated(MemberStanding::Removed);
+    decode_mutated(MembershipStatus::Removed);
     decode_mutated(LastVote(Some(LeaderId { term: 300, node_id: 2 })));
     decode_mutated(examined);
     decode_mutated(comparison);
-    decode_mutated(SessionTimes(vec![None, Some(Duration::from_millis(299))]));
+    decode_mutated(RemainingTtls(vec![None, Some(Duration::from_millis(299))]));
 }

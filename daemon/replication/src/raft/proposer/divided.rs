@@ -17,10 +17,10 @@ pub(super) fn combine_results(parts: &[GroupPart], results: Vec<AttemptResult>, 
             AttemptResult::Done(Ok(Committed { index, outcome })) => {
                 newest = newest.max(index);
                 let each = match outcome {
-                    Outcome::Group(each) if part.positions.len() > 1 => each,
+                    Outcome::Group(each) if part.original_positions.len() > 1 => each,
                     only => vec![only],
                 };
-                outcomes.extend(part.positions.iter().copied().zip(each));
+                outcomes.extend(part.original_positions.iter().copied().zip(each));
             }
             AttemptResult::Done(Err(_)) | AttemptResult::NotAppended => {
                 return AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { waited_ms }));
@@ -38,7 +38,7 @@ mod tests {
 
     #[test]
     fn a_group_has_the_outcomes_of_its_parts_or_an_unknown_one() {
-        let part = |places: &[usize]| GroupPart { command: Vec::new(), positions: places.to_vec() };
+        let part = |places: &[usize]| GroupPart { command: Vec::new(), original_positions: places.to_vec() };
         let parts = [part(&[0, 2]), part(&[1])];
         let done = |index, outcome| AttemptResult::Done(Ok(Committed { index: Index::new(index), outcome }));
         let both = || done(7, Outcome::Group(vec![Outcome::Written(true), Outcome::None]));

@@ -10,12 +10,12 @@
 use super::super::batch_window::BatchWindow;
 use super::super::messages::{Committed, NotCommitted};
 use super::super::timer::sleep_precisely;
-use super::budget::Share;
+use super::budget::BudgetReservation;
 use super::{AttemptResult, GROUPABLE_BYTES_MAX};
 use crate::telemetry::trace::Parent;
 use bytes::Bytes;
 use konsul_api::sync::lock;
-use konsul_state::{Command, Outcome, grows_state, lacks_acl_check, shared_commands};
+use konsul_state::{Command, Outcome, groupable_commands, grows_state, lacks_acl_check};
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -23,12 +23,12 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// The maximum number of groups in progress.
-const LANES_MAX: usize = 3;
+const GROUP_WRITERS_MAX: usize = 3;
 /// On the leader, the next group begins when the previous one is written, or is this old because the disk or the network is slow.
-pub(super) const OVERLAP_DELAY: Duration = Duration::from_millis(4);
+pub(super) const GROUP_OVERLAP_DELAY: Duration = Duration::from_millis(4);
 /// A group does not wait for more members than this. With 256 clients, groups that wait for only half as many take a tenth more processor
 /// time, because they change more pages of the state. Larger ones do not save any.
-const AWAITED_MAX: usize = 64;
+const AWAITED_SUBMISSIONS_MAX: usize = 64;
 /// Commands in one group.
 const GROUP_COMMANDS_MAX: usize = 512;
 /// Upper bound of the bytes in one group. A single command that is larger is sent alone.
@@ -37,19 +37,19 @@ const GROUP_BYTES_MAX: usize = 256 << 10;
 /// Commands that wait for a lane.
 #[derive(Debug, Default)]
 pub(super) struct Grouper {
-    state: Mutex<State>,
+    state: Mutex<GrouperState>,
     window: BatchWindow,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    lanes: usize,
+struct GrouperState {
+    active_writers: usize,
     /// The time at which the newest group began.
-    began: Option<Instant>,
+    last_group_began_at: Option<Instant>,
     /// Whether a lane waits for the clients of the last group, and will take every command that joins.
-    gathers: bool,
+    is_gathering: bool,
     /// Whether the newest group left commands behind.
-    was_full: bool,
+    last_group_was_full: bool,
     waiting: VecDeque<Submission>,
 }
 
@@ -58,9 +58,9 @@ struct State {
 pub(super) struct Submission {
     pub(super) commands: Vec<Bytes>,
     /// The time at which it was proposed. The limit for waiting without a leader counts from here.
-    pub(super) since: Instant,
+    pub(super) proposed_at: Instant,
     pub(super) trace_parents: Vec<Parent>,
-    _share: Share,
+    _reservation: BudgetReservation,
     /// Whether a follower sent the commands.
     pub(super) is_forwarded: bool,
     reply: oneshot::Sender<AttemptResult>,
@@ -70,38 +70,48 @@ impl Submission {
     /// Returns a command that waits from now on, and the receiver of its outcome.
     pub(super) fn new(
         command: Bytes,
-        share: Share,
+        share: BudgetReservation,
         part_of: Option<Parent>,
     ) -> (Submission, oneshot::Receiver<AttemptResult>) {
-        Submission::of(vec![command], share, part_of.into_iter().collect(), false)
+        Submission::from_commands(vec![command], share, part_of.into_iter().collect(), false)
     }
 
     /// Returns the commands that a follower sent together, and the receiver of their outcome. If they need a log entry of their own, returns
     /// their share of the budget.
-    pub(super) fn forwarded(
+    pub(super) fn from_follower(
         command: &Bytes,
-        share: Share,
+        share: BudgetReservation,
         part_of: &[Parent],
-    ) -> Result<(Submission, oneshot::Receiver<AttemptResult>), Share> {
+    ) -> Result<(Submission, oneshot::Receiver<AttemptResult>), BudgetReservation> {
         // The queue would delay a command whose client's permissions were not checked, and access control may be switched on meanwhile.
-        let shared = shared_commands(command).filter(|_| !lacks_acl_check(command));
+        let shared = groupable_commands(command).filter(|_| !lacks_acl_check(command));
         match shared.filter(|commands| commands.len() > 1 || command.len() <= GROUPABLE_BYTES_MAX) {
             Some(commands) => {
                 let commands = commands.into_iter().map(|each| command.slice_ref(each)).collect();
-                Ok(Submission::of(commands, share, part_of.to_vec(), true))
+                Ok(Submission::from_commands(commands, share, part_of.to_vec(), true))
             }
             None => Err(share),
         }
     }
 
-    fn of(
+    fn from_commands(
         commands: Vec<Bytes>,
-        share: Share,
+        share: BudgetReservation,
         trace_parents: Vec<Parent>,
         is_forwarded: bool,
     ) -> (Submission, oneshot::Receiver<AttemptResult>) {
         let (reply, answered) = oneshot::channel();
-        (Submission { commands, since: Instant::now(), trace_parents, _share: share, is_forwarded, reply }, answered)
+        (
+            Submission {
+                commands,
+                proposed_at: Instant::now(),
+                trace_parents,
+                _reservation: share,
+                is_forwarded,
+                reply,
+            },
+            answered,
+        )
     }
 
     pub(super) fn reply(self, result: AttemptResult) {
@@ -116,61 +126,61 @@ impl Submission {
 
 impl Grouper {
     /// Queues a command. Returns `true` if the caller has to start a lane.
-    pub(super) fn join(&self, member: Submission, leads: bool) -> bool {
+    pub(super) fn enqueue(&self, member: Submission, leads: bool) -> bool {
         let mut state = lock(&self.state);
         state.waiting.push_back(member);
-        self.window.record_waiting(state.waiting.len());
-        let is_apart = !leads || state.began.is_none_or(|began| began.elapsed() >= OVERLAP_DELAY);
-        let start = !state.gathers && state.lanes < if is_apart { LANES_MAX } else { 1 };
-        state.lanes += usize::from(start);
+        self.window.record_waiting_count(state.waiting.len());
+        let is_apart = !leads || state.last_group_began_at.is_none_or(|began| began.elapsed() >= GROUP_OVERLAP_DELAY);
+        let start = !state.is_gathering && state.active_writers < if is_apart { GROUP_WRITERS_MAX } else { 1 };
+        state.active_writers += usize::from(start);
         start
     }
 
     /// Returns for how long the first command in the queue has waited.
     pub(super) fn longest_wait(&self) -> Duration {
-        lock(&self.state).waiting.front().map_or(Duration::ZERO, |member| member.since.elapsed())
+        lock(&self.state).waiting.front().map_or(Duration::ZERO, |member| member.proposed_at.elapsed())
     }
 
     /// Whether commands wait although there may be another lane. The caller then has to start it.
-    pub(super) fn needs_lane(&self) -> bool {
+    pub(super) fn try_add_writer(&self) -> bool {
         let mut state = lock(&self.state);
-        let start = !state.waiting.is_empty() && !state.gathers && state.lanes < LANES_MAX;
-        state.lanes += usize::from(start);
+        let start = !state.waiting.is_empty() && !state.is_gathering && state.active_writers < GROUP_WRITERS_MAX;
+        state.active_writers += usize::from(start);
         start
     }
 
     /// Counts a lane again that had left its slot to another one. A surplus lane ends as soon as it finds no group.
-    pub(super) fn resume_lane(&self) {
-        lock(&self.state).lanes += 1;
+    pub(super) fn resume_writer(&self) {
+        lock(&self.state).active_writers += 1;
     }
 
     /// Returns the next group, after it waited for the clients of the last one. `None` ends the lane, because no command waits, or because
     /// another lane gathers them.
-    pub(super) async fn gather(&self) -> Option<Vec<Submission>> {
+    pub(super) async fn gather_next_group(&self) -> Option<Vec<Submission>> {
         {
             let mut state = lock(&self.state);
-            if state.gathers {
-                state.lanes -= 1;
+            if state.is_gathering {
+                state.active_writers -= 1;
                 return None;
             }
-            state.gathers = true;
+            state.is_gathering = true;
         }
         self.window.wait(|| lock(&self.state).waiting.len(), sleep_precisely).await;
-        lock(&self.state).gathers = false;
-        self.next()
+        lock(&self.state).is_gathering = false;
+        self.take_next_group()
     }
 
     /// Notes that a group of this many members ends.
     pub(super) fn end_group(&self, members: usize, began: Instant) {
         let state = lock(&self.state);
         // If groups are full, waiting would not make them larger.
-        if !state.was_full {
-            self.window.end_round((members + state.waiting.len()).min(AWAITED_MAX), began);
+        if !state.last_group_was_full {
+            self.window.end_batch((members + state.waiting.len()).min(AWAITED_SUBMISSIONS_MAX), began);
         }
     }
 
     /// Returns what waits, as the next group. `None` ends the lane.
-    fn next(&self) -> Option<Vec<Submission>> {
+    fn take_next_group(&self) -> Option<Vec<Submission>> {
         let mut state = lock(&self.state);
         let (mut bytes, mut commands, mut count) = (0, 0, 0);
         for member in &state.waiting {
@@ -182,11 +192,11 @@ impl Grouper {
             count += 1;
         }
         if count == 0 {
-            state.lanes -= 1;
+            state.active_writers -= 1;
             return None;
         }
-        state.began = Some(Instant::now());
-        state.was_full = count < state.waiting.len();
+        state.last_group_began_at = Some(Instant::now());
+        state.last_group_was_full = count < state.waiting.len();
         Some(state.waiting.drain(..count).collect())
     }
 
@@ -205,12 +215,12 @@ pub(super) fn refuse_forwarded(members: Vec<Submission>) -> Vec<Submission> {
 }
 
 /// Splits a group that was refused because it makes the state larger: the commands that do not could be accepted alone.
-pub(super) fn split_by_growth(members: Vec<Submission>) -> (Vec<Submission>, Vec<Submission>) {
+pub(super) fn split_by_state_growth(members: Vec<Submission>) -> (Vec<Submission>, Vec<Submission>) {
     members.into_iter().partition(|member| member.commands.iter().any(|command| grows_state(command)))
 }
 
 /// Encodes a group. A single command is sent unchanged.
-pub(super) fn encode(members: &[Submission]) -> Bytes {
+pub(super) fn encode_group(members: &[Submission]) -> Bytes {
     let commands: Vec<&Bytes> = members.iter().flat_map(|member| &member.commands).collect();
     if let [only] = commands[..] {
         return only.clone();
@@ -240,17 +250,17 @@ pub(super) fn reply_all(members: Vec<Submission>, result: Result<Committed, NotC
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::proposer::budget::Budget;
+    use crate::raft::proposer::budget::InFlightBudget;
     use konsul_state::{Index, KvWrite, Proposal};
 
     type ResultReceiver = oneshot::Receiver<AttemptResult>;
 
-    fn share() -> Share {
-        Budget::new(usize::MAX / 2).take(1).unwrap()
+    fn reservation() -> BudgetReservation {
+        InFlightBudget::new(usize::MAX / 2).reserve(1).unwrap()
     }
 
     fn submission(bytes: usize) -> (Submission, ResultReceiver) {
-        Submission::new(Bytes::from(vec![1; bytes]), share(), None)
+        Submission::new(Bytes::from(vec![1; bytes]), reservation(), None)
     }
 
     /// Returns a command of a client whose permissions were checked.
@@ -262,74 +272,74 @@ mod tests {
     }
 
     /// Returns a member with the commands that a follower sent together.
-    fn forwarded(commands: &[Bytes]) -> (Submission, ResultReceiver) {
+    fn forwarded_submission(commands: &[Bytes]) -> (Submission, ResultReceiver) {
         let mut group = Vec::new();
         Command::Group(commands.iter().map(|each| &each[..]).collect()).encode(&mut group);
-        Submission::forwarded(&Bytes::from(group), share(), &[]).unwrap()
+        Submission::from_follower(&Bytes::from(group), reservation(), &[]).unwrap()
     }
 
-    fn sizes(group: Option<Vec<Submission>>) -> Vec<usize> {
+    fn submission_sizes(group: Option<Vec<Submission>>) -> Vec<usize> {
         group.unwrap_or_default().iter().map(Submission::bytes).collect()
     }
 
     #[test]
-    fn the_number_of_lanes_is_bounded_and_they_keep_the_order() {
-        for (leads, lanes) in [(false, LANES_MAX), (true, 1)] {
+    fn the_number_of_group_writers_is_bounded_and_they_keep_the_order() {
+        for (leads, lanes) in [(false, GROUP_WRITERS_MAX), (true, 1)] {
             let grouper = Grouper::default();
-            assert!(grouper.join(submission(1).0, leads));
-            let first = grouper.next().unwrap();
-            let started = (2..=5).filter(|n| grouper.join(submission(*n).0, leads)).count();
+            assert!(grouper.enqueue(submission(1).0, leads));
+            let first = grouper.take_next_group().unwrap();
+            let started = (2..=5).filter(|n| grouper.enqueue(submission(*n).0, leads)).count();
             assert_eq!(started, lanes - 1, "{leads}");
             grouper.requeue(first);
-            assert_eq!(sizes(grouper.next()), [1, 2, 3, 4, 5]);
-            assert!(grouper.next().is_none(), "nothing waits: this lane ends");
+            assert_eq!(submission_sizes(grouper.take_next_group()), [1, 2, 3, 4, 5]);
+            assert!(grouper.take_next_group().is_none(), "nothing waits: this lane ends");
         }
     }
 
     #[tokio::test]
-    async fn only_one_lane_waits_for_more_commands() {
+    async fn only_one_group_writer_waits_for_more_commands() {
         let grouper = Grouper::default();
-        assert!(grouper.join(submission(1).0, false) && grouper.join(submission(2).0, false));
-        lock(&grouper.state).gathers = true;
-        assert!(!grouper.join(submission(3).0, false) && grouper.gather().await.is_none());
-        lock(&grouper.state).gathers = false;
-        assert_eq!(sizes(grouper.gather().await), [1, 2, 3]);
-        assert!(grouper.gather().await.is_none());
-        assert_eq!(lock(&grouper.state).lanes, 0);
+        assert!(grouper.enqueue(submission(1).0, false) && grouper.enqueue(submission(2).0, false));
+        lock(&grouper.state).is_gathering = true;
+        assert!(!grouper.enqueue(submission(3).0, false) && grouper.gather_next_group().await.is_none());
+        lock(&grouper.state).is_gathering = false;
+        assert_eq!(submission_sizes(grouper.gather_next_group().await), [1, 2, 3]);
+        assert!(grouper.gather_next_group().await.is_none());
+        assert_eq!(lock(&grouper.state).active_writers, 0);
     }
 
     #[test]
     fn a_leader_with_a_slow_disk_begins_the_next_group_before_the_last_one_ends() {
         let grouper = Grouper::default();
-        assert!(grouper.join(submission(1).0, true) && grouper.next().is_some());
-        assert!(!grouper.join(submission(1).0, true));
-        assert!(grouper.needs_lane() && grouper.next().is_some());
-        assert!(!grouper.needs_lane(), "nothing waits");
-        std::thread::sleep(OVERLAP_DELAY);
-        assert!(grouper.join(submission(1).0, true));
+        assert!(grouper.enqueue(submission(1).0, true) && grouper.take_next_group().is_some());
+        assert!(!grouper.enqueue(submission(1).0, true));
+        assert!(grouper.try_add_writer() && grouper.take_next_group().is_some());
+        assert!(!grouper.try_add_writer(), "nothing waits");
+        std::thread::sleep(GROUP_OVERLAP_DELAY);
+        assert!(grouper.enqueue(submission(1).0, true));
     }
 
     #[test]
     fn a_group_is_bounded_in_commands_and_bytes() {
         let grouper = Grouper::default();
         for _ in 0..=GROUP_COMMANDS_MAX {
-            grouper.join(submission(1).0, false);
+            grouper.enqueue(submission(1).0, false);
         }
-        assert_eq!(sizes(grouper.next()).len(), GROUP_COMMANDS_MAX);
-        assert_eq!(sizes(grouper.next()), [1]);
+        assert_eq!(submission_sizes(grouper.take_next_group()).len(), GROUP_COMMANDS_MAX);
+        assert_eq!(submission_sizes(grouper.take_next_group()), [1]);
         for _ in 0..3 {
-            grouper.join(submission(GROUP_BYTES_MAX / 2).0, false);
+            grouper.enqueue(submission(GROUP_BYTES_MAX / 2).0, false);
         }
-        assert_eq!(sizes(grouper.next()).len(), 2);
-        assert_eq!(sizes(grouper.next()).len(), 1);
+        assert_eq!(submission_sizes(grouper.take_next_group()).len(), 2);
+        assert_eq!(submission_sizes(grouper.take_next_group()).len(), 1);
     }
 
     #[test]
     fn commands_that_free_space_are_separated_from_those_that_need_it() {
         let set = command(KvWrite::Set { key: b"a", value: b"v", flags: 0 });
         let (delete, tree) = (command(KvWrite::Delete { key: b"b" }), command(KvWrite::DeleteTree { prefix: b"c" }));
-        let members = [&delete, &set, &tree].map(|command| Submission::new(command.clone(), share(), None).0);
-        let (growing, freeing) = split_by_growth(members.into());
+        let members = [&delete, &set, &tree].map(|command| Submission::new(command.clone(), reservation(), None).0);
+        let (growing, freeing) = split_by_state_growth(members.into());
         assert_eq!(growing.len(), 1);
         assert_eq!(freeing.into_iter().flat_map(|member| member.commands).collect::<Vec<_>>(), [delete, tree]);
     }
@@ -338,8 +348,8 @@ mod tests {
     fn each_submission_receives_its_own_outcomes_or_the_common_error() {
         let commands = [b"a", b"b", b"c"].map(|key| command(KvWrite::Delete { key }));
         let members = || {
-            let own = Submission::new(commands[0].clone(), share(), None);
-            [own, forwarded(&commands[1..])].into_iter().unzip::<_, _, Vec<_>, Vec<_>>()
+            let own = Submission::new(commands[0].clone(), reservation(), None);
+            [own, forwarded_submission(&commands[1..])].into_iter().unzip::<_, _, Vec<_>, Vec<_>>()
         };
         let heard = |answered: Vec<ResultReceiver>| {
             let result = |mut answered: ResultReceiver| match answered.try_recv().unwrap() {
@@ -351,7 +361,7 @@ mod tests {
         let (group, answered) = members();
         let mut whole = Vec::new();
         Command::Group(commands.iter().map(|each| &each[..]).collect()).encode(&mut whole);
-        assert_eq!(encode(&group), whole);
+        assert_eq!(encode_group(&group), whole);
         let outcomes = [true, false, true].map(Outcome::Written);
         let committed = |outcome| Committed { index: Index::new(7), outcome };
         reply_all(group, Ok(committed(Outcome::Group(outcomes.to_vec()))));
@@ -366,7 +376,7 @@ mod tests {
 
     #[test]
     fn a_large_or_unchecked_command_of_a_follower_is_written_alone() {
-        let is_shared = |command: &Bytes| Submission::forwarded(command, share(), &[]).is_ok();
+        let is_shared = |command: &Bytes| Submission::from_follower(command, reservation(), &[]).is_ok();
         let set = |value: &[u8]| command(KvWrite::Set { key: b"a", value, flags: 0 });
         assert!(is_shared(&set(b"v")));
         assert!(!is_shared(&set(&[0; GROUPABLE_BYTES_MAX])));
@@ -378,8 +388,8 @@ mod tests {
     #[test]
     fn a_node_that_does_not_lead_refuses_the_commands_of_followers() {
         let delete = command(KvWrite::Delete { key: b"a" });
-        let (other, mut answered) = forwarded(&[delete.clone(), delete.clone()]);
-        let own = refuse_forwarded(vec![other, Submission::new(delete, share(), None).0]);
+        let (other, mut answered) = forwarded_submission(&[delete.clone(), delete.clone()]);
+        let own = refuse_forwarded(vec![other, Submission::new(delete, reservation(), None).0]);
         assert_eq!(own.len(), 1);
         assert!(matches!(answered.try_recv(), Ok(AttemptResult::NotAppended)));
     }

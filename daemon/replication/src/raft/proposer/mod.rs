@@ -12,13 +12,13 @@ use super::messages::{Committed, NotCommitted, PeerResponse, PeerResult, Refusal
 use super::replica::{Peer, RETRY_BACKOFF_MIN, Replica};
 use crate::metrics::ProposalFailure;
 use crate::peer::CallError;
-use crate::raft_types::{LogId, Proposal as LogPayload, TypeConfig};
+use crate::raft_types::{EncodedCommand as LogPayload, LogId, TypeConfig};
 use crate::storage::AclEnforcement;
 use crate::telemetry::trace::{self, Parent, SpanKind};
-use budget::{Budget, Share};
+use budget::{BudgetReservation, InFlightBudget};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use group::{Grouper, OVERLAP_DELAY, Submission};
+use group::{GROUP_OVERLAP_DELAY, Grouper, Submission};
 use konsul_api::time::millis;
 use konsul_state::{
     AclMode, GroupPart, Index, NotApplied, Outcome, Proposal, VERSION_MIN, divide_group, grows_state, lacks_acl_check,
@@ -50,7 +50,7 @@ pub(super) enum AttemptResult {
 
 impl AttemptResult {
     /// Returns the description of a failure for traces, or `None` if the command was committed.
-    fn failed(&self) -> Option<&'static str> {
+    fn failure_description(&self) -> Option<&'static str> {
         match self {
             AttemptResult::Done(Ok(_)) => None,
             AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { .. })) => Some("outcome unknown"),
@@ -75,30 +75,31 @@ pub(super) struct Proposer {
 
 /// The commands on their way into the log.
 struct Queue {
-    budget: Budget,
+    budget: InFlightBudget,
     grouper: Grouper,
 }
 
 impl Proposer {
     pub(super) fn new(replica: Arc<Replica>, inflight_bytes_max: usize) -> Proposer {
-        let budget = Budget::new(inflight_bytes_max);
+        let budget = InFlightBudget::new(inflight_bytes_max);
         let queue = Queue { budget, grouper: Grouper::default() };
         Proposer { replica, queue: Arc::new(queue) }
     }
 
     /// Returns the bytes of commands that are not answered yet.
-    pub(super) fn in_flight(&self) -> usize {
-        self.queue.budget.in_flight()
+    pub(super) fn in_flight_bytes(&self) -> usize {
+        self.queue.budget.in_flight_bytes()
     }
 
     /// Whether commands have waited for a lease to enter the log, although it is not closed on purpose.
     pub(super) fn has_backlog(&self) -> bool {
-        self.queue.grouper.longest_wait() >= self.replica.settings.lease && self.queue.budget.writes.try_read().is_ok()
+        self.queue.grouper.longest_wait() >= self.replica.settings.lease
+            && self.queue.budget.write_pause_lock.try_read().is_ok()
     }
 
     /// Waits until no write is on its way into the log. No other write begins while the result is held.
     pub(super) async fn pause_writes(&self) -> RwLockWriteGuard<'_, ()> {
-        self.queue.budget.writes.write().await
+        self.queue.budget.write_pause_lock.write().await
     }
 
     /// Writes a command. Returns when the leader has committed and applied it. A follower forwards the command to the leader over the peer
@@ -110,7 +111,10 @@ impl Proposer {
     }
 
     /// Writes a command in a log entry of its own, for a transaction that returns much data.
-    pub(super) async fn propose_alone<P: Proposal>(&self, proposal: &P) -> Result<Committed<P::Outcome>, ProposeError> {
+    pub(super) async fn propose_ungrouped<P: Proposal>(
+        &self,
+        proposal: &P,
+    ) -> Result<Committed<P::Outcome>, ProposeError> {
         self.propose_typed(proposal, false).await
     }
 
@@ -119,15 +123,15 @@ impl Proposer {
         proposal: &P,
         may_share: bool,
     ) -> Result<Committed<P::Outcome>, ProposeError> {
-        self.check_version(proposal.since())?;
+        self.require_cluster_version(proposal.since())?;
         let mut command = Vec::new();
         proposal.encode(&mut command);
-        let Committed { index, outcome } = self.propose_counted(command, may_share, proposal.label()).await?;
+        let Committed { index, outcome } = self.propose_with_metrics(command, may_share, proposal.label()).await?;
         Ok(Committed { index, outcome: P::outcome(outcome)? })
     }
 
     /// Returns an error if the cluster version is lower than `since`, because not every member supports the command then.
-    pub(super) fn check_version(&self, since: u32) -> Result<(), NotApplied> {
+    pub(super) fn require_cluster_version(&self, since: u32) -> Result<(), NotApplied> {
         // Every change of a client is checked here, so this avoids a view of the state. The version never decreases, so the cached one is
         // sufficient if it is high enough.
         if self.replica.state().cluster_clock().cluster_version() >= since {
@@ -149,17 +153,17 @@ impl Proposer {
         term: u64,
         proposal: &P,
     ) -> Result<P::Outcome, ProposeError> {
-        self.check_version(proposal.since())?;
+        self.require_cluster_version(proposal.since())?;
         let mut command = Vec::new();
         proposal.encode(&mut command);
-        let _share = self.queue.budget.take(command.len())?;
+        let _share = self.queue.budget.reserve(command.len())?;
         match self.write(&Bytes::from(command), Some(term)).await {
             AttemptResult::Done(result) => Ok(P::outcome(result?.outcome)?),
             AttemptResult::NotAppended => Err(NotCommitted::NoLeader { waited_ms: 0 }.into()),
         }
     }
 
-    async fn propose_counted(
+    async fn propose_with_metrics(
         &self,
         command: Vec<u8>,
         may_share: bool,
@@ -174,8 +178,8 @@ impl Proposer {
         };
         let metrics = &self.replica.metrics.raft;
         match &result {
-            Ok(_) => metrics.applied.count(label),
-            Err(error) => metrics.proposal_failed(failure(error)),
+            Ok(_) => metrics.applied_commands.count_command(label),
+            Err(error) => metrics.count_failed_proposal(failure_label(error)),
         }
         result
     }
@@ -189,22 +193,22 @@ impl Proposer {
         if self.replica.participation.has_departed() {
             return Err(NotCommitted::Stopping);
         }
-        if let Some(why) = self.replica.fenced() {
+        if let Some(why) = self.replica.fence_reason() {
             return Err(NotCommitted::ReadOnly { reason: format!("fenced: {why}") });
         }
-        let share = self.queue.budget.take(command.len())?;
+        let share = self.queue.budget.reserve(command.len())?;
         if groupable {
             return self.propose_in_group(command, share, part_of).await;
         }
         let started = Instant::now();
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
-            let leads = self.replica.leads();
+            let leads = self.replica.claims_leadership();
             if let AttemptResult::Done(result) = Box::pin(self.try_propose(&command, part_of.as_slice(), leads)).await {
                 return result;
             }
             let waited = started.elapsed();
-            if waited >= self.replica.leader_wait() {
+            if waited >= self.replica.leader_wait_max() {
                 return Err(NotCommitted::NoLeader { waited_ms: millis(waited) });
             }
             self.replica.leadership.back_off(&mut backoff).await;
@@ -236,10 +240,14 @@ impl Proposer {
         }
         let mut spans = traced::Spans::begin(part_of, SpanKind::Internal, "raft.propose");
         let tried = self.write(command, None).await;
-        tried.failed().into_iter().for_each(|why| spans.fail(why));
+        tried.failure_description().into_iter().for_each(|why| spans.fail(why));
         if let AttemptResult::Done(Ok(committed)) = &tried {
             let index = committed.index.get();
-            spans.applied(index, self.replica.storage.log.committed_at(index), self.replica.state().applied_at(index));
+            spans.record_applied(
+                index,
+                self.replica.storage.log.committed_at(index),
+                self.replica.state().applied_at(index),
+            );
         }
         tried
     }
@@ -248,11 +256,11 @@ impl Proposer {
     /// followers with an earlier version.
     async fn write(&self, command: &Bytes, term: Option<u64>) -> AttemptResult {
         // The whole group is checked at once, because the refusal of a part after another one was written could not be reported.
-        if let Err(reason) = self.replica.space.admit(command.len(), || grows_state(command)) {
+        if let Err(reason) = self.replica.space.admit_write(command.len(), || grows_state(command)) {
             return AttemptResult::Done(Err(NotCommitted::ReadOnly { reason }));
         }
         let parts = divide_group(command);
-        let _under_way = self.queue.budget.writes.read().await;
+        let _under_way = self.queue.budget.write_pause_lock.read().await;
         if term.is_some() && self.replica.leading_term() != term {
             return AttemptResult::NotAppended;
         }
@@ -270,7 +278,7 @@ impl Proposer {
                 break result;
             }
             // A log without space on the disk does not answer before an operator frees some.
-            if started.elapsed() >= limit || self.replica.space.exhausted().is_some() {
+            if started.elapsed() >= limit || self.replica.space.exhausted_reason().is_some() {
                 return AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { waited_ms: millis(started.elapsed()) }));
             }
         };
@@ -284,8 +292,8 @@ impl Proposer {
     async fn append(&self, command: &[u8]) -> AttemptResult {
         let started = Instant::now();
         match self.replica.raft.client_write(self.payload(command)).await {
-            Ok(ClientWriteResponse { log_id, data, .. }) => committed(log_id, data),
-            Err(error) => not_committed(&error, started),
+            Ok(ClientWriteResponse { log_id, data, .. }) => committed_result(log_id, data),
+            Err(error) => result_of_raft_error(&error, started),
         }
     }
 
@@ -297,11 +305,11 @@ impl Proposer {
         let written = async { self.replica.raft.client_write_many(payloads).await?.try_collect::<Vec<_>>().await };
         let written = match written.await {
             Ok(written) => written,
-            Err(error) => return not_committed(&RaftError::Fatal(error), started),
+            Err(error) => return result_of_raft_error(&RaftError::Fatal(error), started),
         };
         let result = |written: WriteResult<TypeConfig>| match written {
-            Ok(WriteResponse { log_id, response }) => committed(log_id, response),
-            Err(error) => not_committed(&RaftError::APIError(error), started),
+            Ok(WriteResponse { log_id, response }) => committed_result(log_id, response),
+            Err(error) => result_of_raft_error(&RaftError::APIError(error), started),
         };
         divided::combine_results(parts, written.into_iter().map(result).collect(), millis(started.elapsed()))
     }
@@ -319,12 +327,12 @@ impl Proposer {
             return self.forward(&leader, Request::Propose { command }).await;
         }
         let mut spans = traced::Spans::begin(part_of, SpanKind::Client, "raft.forward");
-        spans.number("konsul.leader", leader.id);
+        spans.set_number_attribute("konsul.leader", leader.id);
         let parents = spans.parents();
         let request =
             if parents.is_empty() { Request::Propose { command } } else { Request::ProposeTraced { parents, command } };
         let tried = self.forward(&leader, request).await;
-        tried.failed().into_iter().for_each(|why| spans.fail(why));
+        tried.failure_description().into_iter().for_each(|why| spans.fail(why));
         tried
     }
 
@@ -348,12 +356,12 @@ impl Proposer {
         let response = match response {
             Ok(response) => response,
             Err(CallError::NotSent { .. }) => return AttemptResult::NotAppended,
-            Err(CallError::Lost { .. }) => return AttemptResult::Done(Err(unknown())),
+            Err(CallError::NoResponse { .. }) => return AttemptResult::Done(Err(unknown())),
         };
         match PeerResult::<Result<Committed, NotCommitted>>::decode(&response) {
             Ok(Ok(result)) => AttemptResult::Done(result),
             Ok(Err(Refusal::NotLeader)) => AttemptResult::NotAppended,
-            Ok(Err(Refusal::Unreadable(why))) => {
+            Ok(Err(Refusal::UnreadableRequest(why))) => {
                 tracing::warn!(leader = leader.id, %why, "the leader does not support a request of this node");
                 AttemptResult::NotAppended
             }
@@ -371,25 +379,29 @@ impl Proposer {
         part_of: &[Parent],
     ) -> PeerResult<Result<Committed, NotCommitted>> {
         if part_of.is_empty() {
-            return self.try_for_peer(command, &[]).await;
+            return self.try_propose_for_peer(command, &[]).await;
         }
         let mut spans = traced::Spans::begin(part_of, SpanKind::Server, "peer.forward");
-        let response = self.try_for_peer(command, &spans.parents()).await;
+        let response = self.try_propose_for_peer(command, &spans.parents()).await;
         if !matches!(response, Ok(Ok(_))) {
             spans.fail("not committed");
         }
         response
     }
 
-    async fn try_for_peer(&self, command: Bytes, part_of: &[Parent]) -> PeerResult<Result<Committed, NotCommitted>> {
+    async fn try_propose_for_peer(
+        &self,
+        command: Bytes,
+        part_of: &[Parent],
+    ) -> PeerResult<Result<Committed, NotCommitted>> {
         // A fenced leader does not report the outcome of a command, because another node is about to lead.
-        if !self.replica.leads() || self.replica.is_fenced() {
+        if !self.replica.claims_leadership() || self.replica.is_fenced() {
             return Err(Refusal::NotLeader);
         }
         if let Err(error) = self.check_authorized(&command) {
             return Ok(Err(error));
         }
-        let share = match self.queue.budget.take(command.len()) {
+        let share = match self.queue.budget.reserve(command.len()) {
             Ok(share) => share,
             Err(error) => return Ok(Err(error)),
         };
@@ -419,7 +431,7 @@ impl Proposer {
     async fn propose_in_group(
         &self,
         command: Bytes,
-        share: Share,
+        share: BudgetReservation,
         part_of: Option<Parent>,
     ) -> Result<Committed, NotCommitted> {
         let (member, answered) = Submission::new(command, share, part_of);
@@ -432,8 +444,8 @@ impl Proposer {
     }
 
     /// Writes the commands of a follower as the leader, in a group with those of the other members if possible.
-    async fn propose_forwarded(&self, command: &Bytes, share: Share, part_of: &[Parent]) -> AttemptResult {
-        match Submission::forwarded(command, share, part_of) {
+    async fn propose_forwarded(&self, command: &Bytes, share: BudgetReservation, part_of: &[Parent]) -> AttemptResult {
+        match Submission::from_follower(command, share, part_of) {
             Ok((member, answered)) => {
                 self.enqueue(member);
                 let unknown = AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { waited_ms: 0 }));
@@ -444,25 +456,25 @@ impl Proposer {
     }
 
     fn enqueue(&self, member: Submission) {
-        if self.queue.grouper.join(member, self.replica.leads()) {
-            self.start_lane();
+        if self.queue.grouper.enqueue(member, self.replica.claims_leadership()) {
+            self.spawn_group_writer();
         }
     }
 
-    fn start_lane(&self) {
+    fn spawn_group_writer(&self) {
         let this = self.clone();
-        self.replica.tasks.spawn_for_clients(async move { this.run_lane().await });
+        self.replica.tasks.spawn_for_clients(async move { this.run_group_writer().await });
     }
 
     /// Makes one attempt. If it takes long, the commands that wait begin theirs.
-    async fn try_overlapping(&self, members: &[Submission], leads: bool) -> AttemptResult {
+    async fn try_group_with_overlap(&self, members: &[Submission], leads: bool) -> AttemptResult {
         let leader = self.replica.leadership.claimed_leader();
-        let mut tried = std::pin::pin!(self.try_group(members, leads));
-        if let Ok(tried) = tokio::time::timeout(OVERLAP_DELAY, &mut tried).await {
+        let mut tried = std::pin::pin!(self.try_propose_group(members, leads));
+        if let Ok(tried) = tokio::time::timeout(GROUP_OVERLAP_DELAY, &mut tried).await {
             return tried;
         }
-        if self.queue.grouper.needs_lane() {
-            self.start_lane();
+        if self.queue.grouper.try_add_writer() {
+            self.spawn_group_writer();
         }
         let Some(leader) = leader else { return tried.await };
         tokio::select! {
@@ -471,14 +483,14 @@ impl Proposer {
             () = self.until_leader_changes(leader) => {}
         }
         // The former leader may never answer. A new lane takes the place of this one, so that other commands reach the new leader at once.
-        self.start_lane();
+        self.spawn_group_writer();
         let tried = tried.await;
-        self.queue.grouper.resume_lane();
+        self.queue.grouper.resume_writer();
         tried
     }
 
-    async fn try_group(&self, members: &[Submission], leads: bool) -> AttemptResult {
-        let command = group::encode(members);
+    async fn try_propose_group(&self, members: &[Submission], leads: bool) -> AttemptResult {
+        let command = group::encode_group(members);
         let part_of: Vec<Parent> =
             members.iter().flat_map(|member| &member.trace_parents).take(TRACES_MAX).copied().collect();
         let tried = self.try_propose(&command, &part_of, leads).await;
@@ -487,34 +499,34 @@ impl Proposer {
             && own > 0
         {
             let commands = f64::from(u32::try_from(own).expect("a group is small"));
-            self.replica.metrics.raft.group_commands.observe(commands);
+            self.replica.metrics.raft.commands_per_group.observe(commands);
         }
         tried
     }
 
-    async fn run_lane(self) {
+    async fn run_group_writer(self) {
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
             // The tasks that are ready now may have further commands.
             tokio::task::yield_now().await;
-            let Some(members) = self.queue.grouper.gather().await else { return };
+            let Some(members) = self.queue.grouper.gather_next_group().await else { return };
             let began = Instant::now();
-            let leads = self.replica.leads();
+            let leads = self.replica.claims_leadership();
             let members = if leads { members } else { group::refuse_forwarded(members) };
             if members.is_empty() {
                 continue;
             }
-            let (members, tried) = match self.try_overlapping(&members, leads).await {
+            let (members, tried) = match self.try_group_with_overlap(&members, leads).await {
                 // Nothing was appended. Commands that free space are accepted without the others.
                 AttemptResult::Done(Err(error @ NotCommitted::ReadOnly { .. })) if members.len() > 1 => {
-                    let (growing, freeing) = group::split_by_growth(members);
+                    let (growing, freeing) = group::split_by_state_growth(members);
                     if growing.is_empty() || freeing.is_empty() {
                         group::reply_all(growing, Err(error.clone()));
                         group::reply_all(freeing, Err(error));
                         continue;
                     }
                     group::reply_all(growing, Err(error));
-                    let tried = self.try_group(&freeing, leads).await;
+                    let tried = self.try_propose_group(&freeing, leads).await;
                     (freeing, tried)
                 }
                 tried => (members, tried),
@@ -525,11 +537,12 @@ impl Proposer {
                     group::reply_all(members, result);
                 }
                 AttemptResult::NotAppended => {
-                    let hold = self.replica.leader_wait();
+                    let hold = self.replica.leader_wait_max();
                     let members = group::refuse_forwarded(members);
-                    let (late, rest): (Vec<_>, Vec<_>) = members.into_iter().partition(|m| m.since.elapsed() >= hold);
+                    let (late, rest): (Vec<_>, Vec<_>) =
+                        members.into_iter().partition(|m| m.proposed_at.elapsed() >= hold);
                     for member in late {
-                        let waited_ms = millis(member.since.elapsed());
+                        let waited_ms = millis(member.proposed_at.elapsed());
                         member.reply(AttemptResult::Done(Err(NotCommitted::NoLeader { waited_ms })));
                     }
                     self.queue.grouper.requeue(rest);
@@ -541,14 +554,14 @@ impl Proposer {
 
     /// Proposes this command to every other member until one commits it as the leader. This is for a node that no longer follows a leader.
     /// `None` means that no member leads a majority, or that no member answers.
-    pub(super) async fn propose_to_any<P: Proposal>(
+    pub(super) async fn propose_via_any_member<P: Proposal>(
         &self,
         proposal: &P,
     ) -> Option<(Peer, Result<P::Outcome, NotApplied>)> {
         let mut encoded = Vec::new();
         proposal.encode(&mut encoded);
         let request = Request::Propose { command: &encoded };
-        for peer in self.replica.others() {
+        for peer in self.replica.other_members() {
             let limit = self.replica.settings.propose_timeout;
             let response = self.replica.call::<Result<Committed, NotCommitted>>(&peer, &request, limit).await;
             if let Ok(Ok(committed)) = response {
@@ -560,12 +573,15 @@ impl Proposer {
 }
 
 /// Returns the result for a command that was applied at this position in the log.
-fn committed(log_id: LogId, outcome: Outcome) -> AttemptResult {
+fn committed_result(log_id: LogId, outcome: Outcome) -> AttemptResult {
     AttemptResult::Done(Ok(Committed { index: Index::new(log_id.index), outcome }))
 }
 
 /// Converts an error of the raft core. The outcome is unknown, unless the entry was certainly not appended.
-fn not_committed(error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>, started: Instant) -> AttemptResult {
+fn result_of_raft_error(
+    error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
+    started: Instant,
+) -> AttemptResult {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => return AttemptResult::NotAppended,
         RaftError::APIError(error) => {
@@ -576,7 +592,7 @@ fn not_committed(error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>, st
     AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { waited_ms: millis(started.elapsed()) }))
 }
 
-fn failure(error: &NotCommitted) -> ProposalFailure {
+fn failure_label(error: &NotCommitted) -> ProposalFailure {
     match error {
         NotCommitted::NoLeader { .. } => ProposalFailure::NoLeader,
         NotCommitted::OutcomeUnknown { .. } => ProposalFailure::Timeout,

@@ -19,7 +19,7 @@ impl Spans {
         self.spans.iter().map(Span::as_parent).collect()
     }
 
-    pub(super) fn number(&mut self, key: &'static str, number: u64) {
+    pub(super) fn set_number_attribute(&mut self, key: &'static str, number: u64) {
         self.spans.iter_mut().for_each(|span| span.number(key, number));
     }
 
@@ -28,13 +28,13 @@ impl Spans {
     }
 
     /// Records that the proposal was committed and applied, with the times as far as they are known.
-    pub(super) fn applied(
+    pub(super) fn record_applied(
         &mut self,
         index: u64,
         committed_at: Option<SystemTime>,
         applied_at: Option<(SystemTime, SystemTime)>,
     ) {
-        self.number("konsul.index", index);
+        self.set_number_attribute("konsul.index", index);
         for parent in self.parents() {
             if let Some(committed_at) = committed_at {
                 trace::past(parent, "raft.commit", (self.began, committed_at));

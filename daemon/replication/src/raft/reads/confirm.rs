@@ -27,9 +27,9 @@ fn is_quorum(voters: &[BTreeSet<u64>], agree: &BTreeSet<u64>) -> bool {
 
 /// Returns, as the leader, whether certainly no other node had been elected when this was called. `asker` is the node that sent the request, and the
 /// leader that it had last voted for.
-pub(super) async fn confirm(replica: &Replica, asker: Option<(u64, LeaderId)>) -> bool {
+pub(super) async fn confirm_leadership(replica: &Replica, asker: Option<(u64, LeaderId)>) -> bool {
     let leader = replica.identity.node_id;
-    let own = replica.voted().filter(|own| own.node_id == leader && replica.leadership.is_confirmed(own.term));
+    let own = replica.last_vote().filter(|own| own.node_id == leader && replica.leadership.is_confirmed(own.term));
     let Some(own) = own else { return false };
     let asker = asker.filter(|(_, voted)| *voted == own).map(|(id, _)| id);
     let mut agree: BTreeSet<u64> = asker.into_iter().chain([leader]).collect();
@@ -48,7 +48,7 @@ pub(super) async fn confirm(replica: &Replica, asker: Option<(u64, LeaderId)>) -
     };
     // The nodes that answered last are asked first, and only as many as are needed.
     let mut rest = others.split_off(votes_needed(&voters, &agree, &others));
-    let mut requested: FuturesUnordered<_> = others.into_iter().map(|peer| last_vote(replica, peer)).collect();
+    let mut requested: FuturesUnordered<_> = others.into_iter().map(|peer| fetch_last_vote(replica, peer)).collect();
     let mut late = std::pin::pin!(tokio::time::sleep(FAN_OUT_DELAY));
     loop {
         let response = tokio::select! {
@@ -65,7 +65,7 @@ pub(super) async fn confirm(replica: &Replica, asker: Option<(u64, LeaderId)>) -
                 }
             }
             // Without this response, the others are needed.
-            Some(_) | None => requested.extend(rest.drain(..).map(|peer| last_vote(replica, peer))),
+            Some(_) | None => requested.extend(rest.drain(..).map(|peer| fetch_last_vote(replica, peer))),
         }
     }
 }
@@ -81,7 +81,7 @@ fn votes_needed(voters: &[BTreeSet<u64>], agree: &BTreeSet<u64>, others: &[Peer]
 }
 
 /// Asks a node for the leader that it last voted for.
-async fn last_vote(replica: &Replica, peer: Peer) -> (u64, Option<LeaderId>) {
+async fn fetch_last_vote(replica: &Replica, peer: Peer) -> (u64, Option<LeaderId>) {
     let response = replica.call::<LastVote>(&peer, &Request::LastVote, replica.settings.lease).await;
     (peer.id, response.ok().and_then(|LastVote(voted)| voted))
 }

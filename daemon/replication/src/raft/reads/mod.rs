@@ -11,7 +11,7 @@ use super::messages::Request;
 use super::replica::{RETRY_BACKOFF_MIN, Replica};
 use crate::raft_types::LeaderId;
 use crate::telemetry::trace;
-use confirm::confirm;
+use confirm::confirm_leadership;
 use konsul_api::sync::lock;
 use konsul_api::time::millis;
 use konsul_state::{Index, StateError, View};
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A round does not wait for more readers than this. They share its cost well, and a larger round would save little.
-const AWAITED_MAX: usize = 32;
+const AWAITED_READERS_MAX: usize = 32;
 
 /// Proves that the gate allowed a read. Only this module creates permits.
 #[derive(Debug)]
@@ -39,11 +39,11 @@ pub enum ReadError {
     #[error("no cluster leader for {waited_ms} ms")]
     NoLeader { waited_ms: u64 },
     /// This node did not catch up with the leader in time.
-    #[error("this node is at index {applied}, the read needs {needed}; waited {waited_ms} ms")]
-    Behind { applied: u64, needed: u64, waited_ms: u64 },
+    #[error("this node is at index {applied_index}, the read needs {needed_index}; waited {waited_ms} ms")]
+    BehindLeader { applied_index: u64, needed_index: u64, waited_ms: u64 },
     /// This node cannot store the entries that the read needs.
     #[error("this node lacks entries that the read needs, and cannot store them: {why}")]
-    Full { why: String },
+    DiskFull { why: String },
     /// Other servers have a clearly newer state, so an agent does not wait for this one.
     #[error("this node does not keep up with the cluster; send the request to another one")]
     Outpaced,
@@ -51,10 +51,10 @@ pub enum ReadError {
     #[error(
         "this node was away for long and receives the current state from its leader; send the request to another one"
     )]
-    Outdated,
+    AwaitingSnapshot,
     /// The state could not be read.
     #[error("read the state")]
-    State {
+    StateUnreadable {
         #[source]
         source: StateError,
     },
@@ -68,38 +68,38 @@ pub enum ReadError {
 
 /// Readers that wait for the next round of one kind.
 #[derive(Debug, Default)]
-struct Rounds {
-    state: Mutex<RoundState>,
+struct ReadIndexBatcher {
+    state: Mutex<BatcherState>,
     window: BatchWindow,
 }
 
 #[derive(Debug, Default)]
-struct RoundState {
-    running: bool,
-    waiting: Vec<oneshot::Sender<Option<Index>>>,
+struct BatcherState {
+    is_running: bool,
+    waiting_readers: Vec<oneshot::Sender<Option<Index>>>,
 }
 
-impl Rounds {
+impl ReadIndexBatcher {
     /// Joins the next round. Returns `true` if the caller has to start it.
     fn join(&self) -> (oneshot::Receiver<Option<Index>>, bool) {
         let (tell, reported) = oneshot::channel();
         let mut state = lock(&self.state);
-        state.waiting.push(tell);
-        self.window.record_waiting(state.waiting.len());
-        let start = !state.running;
-        state.running = true;
+        state.waiting_readers.push(tell);
+        self.window.record_waiting_count(state.waiting_readers.len());
+        let start = !state.is_running;
+        state.is_running = true;
         (reported, start)
     }
 
-    fn waiting(&self) -> usize {
-        lock(&self.state).waiting.len()
+    fn waiting_count(&self) -> usize {
+        lock(&self.state).waiting_readers.len()
     }
 
     /// Returns the readers of the round that begins now. `None` ends the rounds.
-    fn next(&self) -> Option<Vec<oneshot::Sender<Option<Index>>>> {
+    fn take_next_batch(&self) -> Option<Vec<oneshot::Sender<Option<Index>>>> {
         let mut state = lock(&self.state);
-        state.running = !state.waiting.is_empty();
-        state.running.then(|| std::mem::take(&mut state.waiting))
+        state.is_running = !state.waiting_readers.is_empty();
+        state.is_running.then(|| std::mem::take(&mut state.waiting_readers))
     }
 }
 
@@ -107,19 +107,19 @@ impl Rounds {
 #[derive(Clone)]
 pub(super) struct ReadGate {
     replica: Arc<Replica>,
-    rounds: Arc<SharedRounds>,
+    batchers: Arc<ReadIndexBatchers>,
 }
 
 /// The rounds that readers share, by the kind of request.
 #[derive(Default)]
-struct SharedRounds {
-    leader: Rounds,
-    strong: Rounds,
+struct ReadIndexBatchers {
+    leader_reads: ReadIndexBatcher,
+    strong_reads: ReadIndexBatcher,
 }
 
 impl ReadGate {
     pub(super) fn new(replica: Arc<Replica>) -> ReadGate {
-        ReadGate { replica, rounds: Arc::default() }
+        ReadGate { replica, batchers: Arc::default() }
     }
 
     /// Returns a permit to read. Waits until this node may answer with this consistency. Without a leader, it waits as long as `raft.hold`
@@ -131,7 +131,7 @@ impl ReadGate {
             Consistency::Leader => reads.leader.inc(),
             Consistency::Strong => reads.strong.inc(),
         };
-        trace::set_attribute("konsul.consistency", consistency.word());
+        trace::set_attribute("konsul.consistency", consistency.as_str());
         self.check_unfenced()?;
         if consistency == Consistency::Stale {
             self.replica.watches().until_acked_applied().await;
@@ -142,7 +142,7 @@ impl ReadGate {
             biased;
             permit = self.fresh_permit(consistency) => permit,
             // A node that departs receives no more entries, so the read would wait forever.
-            _ = self.replica.participation.departure() => Err(ReadError::Stopping),
+            _ = self.replica.participation.until_departed() => Err(ReadError::Stopping),
         }
     }
 
@@ -151,7 +151,7 @@ impl ReadGate {
         let needed = match consistency {
             Consistency::Stale => return Ok(ReadPermit { _gate: () }),
             Consistency::Leader if self.replica.leadership.has_lease() => self.known_committed(),
-            Consistency::Leader | Consistency::Strong => self.agreed_index(consistency, started).await?,
+            Consistency::Leader | Consistency::Strong => self.read_index_with_retry(consistency, started).await?,
         };
         self.catch_up(needed, started).await?;
         Ok(ReadPermit { _gate: () })
@@ -160,22 +160,22 @@ impl ReadGate {
     /// Waits until this node has applied the log up to `needed`.
     async fn catch_up(&self, needed: Index, started: Instant) -> Result<(), ReadError> {
         let watches = self.replica.watches();
-        if watches.applied() >= needed {
+        if watches.applied_index() >= needed {
             return Ok(());
         }
         // A raft core that waits for the disk receives no further heartbeats.
-        self.replica.meter().learn_committed(needed.get());
+        self.replica.progress_meter().learn_committed(needed.get());
         let left = self.replica.settings.leader_wait.saturating_sub(started.elapsed());
         let is_applied = tokio::select! {
             biased;
-            waited = tokio::time::timeout(left, watches.applied_at_least(needed)) => waited.is_ok(),
-            why = self.until_disk_exhausted(needed) => return Err(ReadError::Full { why }),
+            waited = tokio::time::timeout(left, watches.until_applied(needed)) => waited.is_ok(),
+            why = self.until_disk_exhausted(needed) => return Err(ReadError::DiskFull { why }),
         };
         if is_applied {
             return Ok(());
         }
-        let applied = watches.applied().get();
-        Err(ReadError::Behind { applied, needed: needed.get(), waited_ms: millis(started.elapsed()) })
+        let applied_index = watches.applied_index().get();
+        Err(ReadError::BehindLeader { applied_index, needed_index: needed.get(), waited_ms: millis(started.elapsed()) })
     }
 
     /// Waits until this node knows that its full disk keeps it from storing or applying the log up to `needed`. Returns the reason.
@@ -184,7 +184,7 @@ impl ReadGate {
             // Most reads wait for less than this.
             tokio::time::sleep(SPACE_POLL_INTERVAL).await;
             let is_stored = self.replica.storage.log.durable_index() >= needed.get();
-            if let Some(why) = self.replica.space.exhausted()
+            if let Some(why) = self.replica.space.exhausted_reason()
                 && (!is_stored || self.replica.state().waits_for_space())
             {
                 return why;
@@ -195,18 +195,18 @@ impl ReadGate {
     /// Returns the highest index that any node may have shown, for a leader with a lease. The applied index of this node does not suffice:
     /// a follower that applies faster may show a newer state to a reader, which would then see an older one here.
     fn known_committed(&self) -> Index {
-        Index::new(self.replica.pool.sent_commit().max(self.replica.storage.log.committed_index()))
+        Index::new(self.replica.pool.sent_commit_index().max(self.replica.storage.log.committed_index()))
     }
 
     /// Asks the leader or the quorum for an index. Without a leader, it repeats the request for as long as `raft.hold` allows.
-    async fn agreed_index(&self, consistency: Consistency, started: Instant) -> Result<Index, ReadError> {
+    async fn read_index_with_retry(&self, consistency: Consistency, started: Instant) -> Result<Index, ReadError> {
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
-            if let Some(index) = self.shared_read_index(consistency).await {
+            if let Some(index) = self.batched_read_index(consistency).await {
                 return Ok(index);
             }
             let waited = started.elapsed();
-            if waited >= self.replica.leader_wait() {
+            if waited >= self.replica.leader_wait_max() {
                 return Err(ReadError::NoLeader { waited_ms: millis(waited) });
             }
             self.replica.leadership.back_off(&mut backoff).await;
@@ -215,15 +215,15 @@ impl ReadGate {
 
     /// Returns an error if this node is fenced, because its state must not be shown then.
     fn check_unfenced(&self) -> Result<(), ReadError> {
-        self.replica.fenced().map_or(Ok(()), |why| Err(ReadError::Fenced { why }))
+        self.replica.fence_reason().map_or(Ok(()), |why| Err(ReadError::Fenced { why }))
     }
 
     /// Returns an error if this node needs a snapshot from a leader that it hears. Its permissions are older than those of the leader then.
     /// A node that is cut off has no newer permissions, and answers.
     fn check_not_outdated(&self) -> Result<(), ReadError> {
-        let needed = self.replica.pool.disks().needs_snapshot_to();
-        let is_recent = self.replica.watches().applied().get() >= needed || self.replica.is_leaderless();
-        if is_recent { Ok(()) } else { Err(ReadError::Outdated) }
+        let needed = self.replica.pool.disk_states().needed_snapshot_index();
+        let is_recent = self.replica.watches().applied_index().get() >= needed || self.replica.is_leaderless();
+        if is_recent { Ok(()) } else { Err(ReadError::AwaitingSnapshot) }
     }
 
     /// Returns a consistent view of the state, which the permit allows.
@@ -232,37 +232,37 @@ impl ReadGate {
         // This is checked again, because a query may have waited since it was permitted.
         self.check_unfenced()?;
         self.check_not_outdated()?;
-        self.replica.state().view().map_err(|source| ReadError::State { source })
+        self.replica.state().view().map_err(|source| ReadError::StateUnreadable { source })
     }
 
     /// Returns the index from the next shared round, or `None` if it is not available at present.
-    async fn shared_read_index(&self, consistency: Consistency) -> Option<Index> {
+    async fn batched_read_index(&self, consistency: Consistency) -> Option<Index> {
         let rounds = match consistency {
-            Consistency::Stale | Consistency::Leader => &self.rounds.leader,
-            Consistency::Strong => &self.rounds.strong,
+            Consistency::Stale | Consistency::Leader => &self.batchers.leader_reads,
+            Consistency::Strong => &self.batchers.strong_reads,
         };
         let (reported, start) = rounds.join();
         if start {
             let this = self.clone();
-            self.replica.tasks.spawn_for_clients(async move { this.run_rounds(consistency).await });
+            self.replica.tasks.spawn_for_clients(async move { this.run_batches(consistency).await });
         }
         // The task answers every reader, unless the runtime stops.
         reported.await.unwrap_or(None)
     }
 
-    async fn run_rounds(self, consistency: Consistency) {
+    async fn run_batches(self, consistency: Consistency) {
         let rounds = match consistency {
-            Consistency::Stale | Consistency::Leader => &self.rounds.leader,
-            Consistency::Strong => &self.rounds.strong,
+            Consistency::Stale | Consistency::Leader => &self.batchers.leader_reads,
+            Consistency::Strong => &self.batchers.strong_reads,
         };
         loop {
             // The tasks that are ready now may have further readers.
             tokio::task::yield_now().await;
-            rounds.window.wait(|| rounds.waiting(), tokio::time::sleep_until).await;
-            let Some(waiting) = rounds.next() else { return };
+            rounds.window.wait(|| rounds.waiting_count(), tokio::time::sleep_until).await;
+            let Some(waiting) = rounds.take_next_batch() else { return };
             let began = Instant::now();
             let index = self.read_index(consistency).await;
-            rounds.window.end_round((waiting.len() + rounds.waiting()).min(AWAITED_MAX), began);
+            rounds.window.end_batch((waiting.len() + rounds.waiting_count()).min(AWAITED_READERS_MAX), began);
             for reader in waiting {
                 // A reader that disconnected needs no response.
                 let _ = reader.send(index);
@@ -271,7 +271,7 @@ impl ReadGate {
     }
 
     async fn read_index(&self, consistency: Consistency) -> Option<Index> {
-        if self.replica.leads() {
+        if self.replica.claims_leadership() {
             self.read_index_as_leader(consistency, None).await
         } else {
             self.read_index_via_leader(consistency).await
@@ -287,12 +287,12 @@ impl ReadGate {
         if consistency != Consistency::Strong && self.replica.leadership.has_lease() {
             return Some(self.known_committed());
         }
-        confirm(&self.replica, asker).await.then(|| self.known_committed())
+        confirm_leadership(&self.replica, asker).await.then(|| self.known_committed())
     }
 
     /// Returns the index of the newest revocation of permissions as the leader, or `None` if this node does not lead.
     pub(super) async fn leader_revocation_index(&self) -> Option<Index> {
-        if !self.replica.leads() {
+        if !self.replica.claims_leadership() {
             return None;
         }
         let permit = self.permit(Consistency::Leader).await.ok()?;
@@ -302,8 +302,8 @@ impl ReadGate {
     async fn read_index_via_leader(&self, consistency: Consistency) -> Option<Index> {
         let leader = self.replica.claimed_leader()?;
         // The vote is read after the readers asked, because it has to prove that no other node had been elected by then.
-        let voted = self.replica.voted().filter(|_| consistency == Consistency::Strong);
-        let request = Request::ReadIndex { consistency, voted };
+        let last_vote = self.replica.last_vote().filter(|_| consistency == Consistency::Strong);
+        let request = Request::ReadIndex { consistency, last_vote };
         self.replica.call(&leader, &request, self.replica.settings.lease * 2).await.ok()
     }
 }

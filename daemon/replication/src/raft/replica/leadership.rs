@@ -21,9 +21,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// The event never happened.
-const NEVER: u64 = 0;
+const TIME_NEVER: u64 = 0;
 /// The only voter is its own quorum, so it is always acknowledged.
-const ALWAYS: u64 = u64::MAX;
+const ALWAYS_ACKED: u64 = u64::MAX;
 
 /// This node's knowledge of the leadership. One task writes it (see `tracker`), and every request reads it.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(in crate::raft) struct Leadership {
     /// openraft's clock stops while the machine is suspended, and the other members may elect a leader meanwhile.
     suspend_detector: Mutex<SuspendDetector>,
     lease: Duration,
-    quorum: Quorum,
+    quorum_acks: QuorumAcks,
     /// The term for which openraft confirmed that this node has applied everything that was acknowledged before.
     confirmed_term: AtomicU64,
     /// The last term in which a transfer was started.
@@ -40,23 +40,23 @@ pub(in crate::raft) struct Leadership {
     term: AtomicU64,
     leader: AtomicU64,
     /// The newest leader that has sent this node a message.
-    announced: Mutex<Option<LeaderId>>,
+    last_heard_leader: Mutex<Option<LeaderId>>,
     /// The time at which this node last heard from a leader, or last led with the acknowledgement of a quorum.
-    heard_at: AtomicU64,
+    leader_heard_at_ns: AtomicU64,
     /// The time since which the leader has relied on entries that this node lacks; NEVER if its last message showed that it does not.
-    conflict_since: AtomicU64,
+    log_conflict_since_ns: AtomicU64,
     /// Counts changes of leader, term and role.
     changes: watch::Sender<u64>,
 }
 
 /// The acknowledgements of this leader.
 #[derive(Debug)]
-struct Quorum {
+struct QuorumAcks {
     /// The time at which a quorum last acknowledged this leader, in nanoseconds of the process clock; NEVER if it does not lead.
-    acked: AtomicU64,
+    acked_at_ns: AtomicU64,
     contact: Mutex<QuorumContact>,
     /// The time by which the contact with the quorum outlasts the lease, in nanoseconds.
-    grace: AtomicU64,
+    contact_grace_ns: AtomicU64,
 }
 
 /// No node has this id: ids begin at 1.
@@ -70,24 +70,24 @@ impl Leadership {
             clock,
             suspend_detector: Mutex::new(SuspendDetector::start()),
             lease,
-            quorum: Quorum {
-                acked: AtomicU64::new(NEVER),
+            quorum_acks: QuorumAcks {
+                acked_at_ns: AtomicU64::new(TIME_NEVER),
                 contact: Mutex::new(QuorumContact::new(lease)),
-                grace: AtomicU64::new(0),
+                contact_grace_ns: AtomicU64::new(0),
             },
             confirmed_term: AtomicU64::new(0),
             transfer_term: AtomicU64::new(0),
             term: AtomicU64::new(0),
             leader: AtomicU64::new(NO_NODE),
-            announced: Mutex::new(None),
-            heard_at: AtomicU64::new(NEVER),
-            conflict_since: AtomicU64::new(NEVER),
+            last_heard_leader: Mutex::new(None),
+            leader_heard_at_ns: AtomicU64::new(TIME_NEVER),
+            log_conflict_since_ns: AtomicU64::new(TIME_NEVER),
             changes: watch::Sender::new(0),
         }
     }
 
     /// Announces that the leader, the term or the role has changed.
-    pub(in crate::raft) fn changed(&self) {
+    pub(in crate::raft) fn notify_changed(&self) {
         self.changes.send_modify(|count| *count += 1);
     }
 
@@ -107,19 +107,19 @@ impl Leadership {
 
     /// Whether this node leads and is in contact with a quorum. That permits no read.
     pub(in crate::raft) fn has_quorum(&self) -> bool {
-        let grace = Duration::from_nanos(self.quorum.grace.load(Ordering::Acquire));
-        self.age(&self.quorum.acked).is_some_and(|age| age < self.lease + grace)
+        let grace = Duration::from_nanos(self.quorum_acks.contact_grace_ns.load(Ordering::Acquire));
+        self.age(&self.quorum_acks.acked_at_ns).is_some_and(|age| age < self.lease + grace)
     }
 
     /// Whether this node sends heartbeats now, provided that it leads.
     pub(in crate::raft) fn sends_heartbeats(&self) -> bool {
-        lock(&self.quorum.contact).sends_heartbeats(TokioInstant::now())
+        lock(&self.quorum_acks.contact).sends_heartbeats(TokioInstant::now())
     }
 
     /// Whether this node may answer a read now, based on the lease alone.
     pub(in crate::raft) fn has_lease(&self) -> bool {
         // An eighth of the lease is reserved for clocks that run at different rates.
-        let fresh = self.age(&self.quorum.acked).is_some_and(|age| age < self.lease - self.lease / 8);
+        let fresh = self.age(&self.quorum_acks.acked_at_ns).is_some_and(|age| age < self.lease - self.lease / 8);
         let term = self.term.load(Ordering::Acquire);
         fresh
             && self.confirmed_term.load(Ordering::Acquire) == term
@@ -131,7 +131,7 @@ impl Leadership {
         match self.leader.load(Ordering::Acquire) {
             NO_NODE => None,
             id if id == myself => self.has_quorum().then_some(id),
-            id => self.heard_recently().then_some(id),
+            id => self.heard_leader_recently().then_some(id),
         }
     }
 
@@ -141,45 +141,45 @@ impl Leadership {
     }
 
     /// Returns the time since this node last heard from a leader, or last led with the acknowledgement of a quorum.
-    pub(in crate::raft) fn since_heard(&self) -> Option<Duration> {
-        self.age(&self.heard_at)
+    pub(in crate::raft) fn since_leader_heard(&self) -> Option<Duration> {
+        self.age(&self.leader_heard_at_ns)
     }
 
-    fn heard_recently(&self) -> bool {
-        self.since_heard().is_some_and(|age| age < self.lease * 2)
+    fn heard_leader_recently(&self) -> bool {
+        self.since_leader_heard().is_some_and(|age| age < self.lease * 2)
     }
 
     /// Records that a message of a leader arrived.
     pub(in crate::raft) fn record_contact(&self) {
-        self.heard_at.store(self.clock.now().as_nanos(), Ordering::Release);
+        self.leader_heard_at_ns.store(self.clock.now().as_nanos(), Ordering::Release);
     }
 
     /// Records the sender of entries or a heartbeat. The raft core reports a new leader only after it has flushed its vote. While the disk
     /// is stalled, requests are sent to this leader nevertheless, which checks for itself whether it may answer.
-    pub(in crate::raft) fn announce(&self, leader: LeaderId) {
-        let mut announced = lock(&self.announced);
+    pub(in crate::raft) fn record_heard_leader(&self, leader: LeaderId) {
+        let mut announced = lock(&self.last_heard_leader);
         *announced = Some(leader).max(*announced);
     }
 
     /// Records whether a message of the leader conflicts with what this node acknowledged. Returns for how long this has been so.
-    pub(in crate::raft) fn record_conflict(&self, is_conflict: bool) -> Option<Duration> {
+    pub(in crate::raft) fn record_log_conflict(&self, is_conflict: bool) -> Option<Duration> {
         if !is_conflict {
-            self.conflict_since.store(NEVER, Ordering::Release);
+            self.log_conflict_since_ns.store(TIME_NEVER, Ordering::Release);
             return None;
         }
         let now = self.clock.now().as_nanos();
         // Two concurrent messages may both be the first one. Either time is acceptable.
-        let _ = self.conflict_since.compare_exchange(NEVER, now, Ordering::AcqRel, Ordering::Acquire);
-        self.age(&self.conflict_since)
+        let _ = self.log_conflict_since_ns.compare_exchange(TIME_NEVER, now, Ordering::AcqRel, Ordering::Acquire);
+        self.age(&self.log_conflict_since_ns)
     }
 
     /// Voids the lease until the next term.
-    pub(in crate::raft) fn transfer_begins(&self) {
+    pub(in crate::raft) fn void_lease_for_transfer(&self) {
         self.transfer_term.fetch_max(self.term.load(Ordering::Acquire), Ordering::SeqCst);
     }
 
     /// Records that this node has applied everything that was acknowledged before this term.
-    pub(in crate::raft) fn confirm(&self, term: u64) {
+    pub(in crate::raft) fn confirm_term(&self, term: u64) {
         // A node that loses leadership and wins it again at once may confirm the earlier term last.
         self.confirmed_term.fetch_max(term, Ordering::AcqRel);
     }
@@ -193,51 +193,51 @@ impl Leadership {
         let leads = metrics.state == ServerState::Leader;
         if !leads {
             // The acknowledgement is cleared first, because a reader that sees the new term must not see the old acknowledgement.
-            self.quorum.acked.store(NEVER, Ordering::Release);
+            self.quorum_acks.acked_at_ns.store(TIME_NEVER, Ordering::Release);
         }
         self.term.store(metrics.current_term, Ordering::Release);
-        let newer = lock(&self.announced).filter(|leader| leader.term > metrics.current_term);
+        let newer = lock(&self.last_heard_leader).filter(|leader| leader.term > metrics.current_term);
         let leader = newer.map(|leader| leader.node_id).or(metrics.current_leader).unwrap_or(NO_NODE);
         if self.leader.swap(leader, Ordering::AcqRel) != leader && newer.is_some() {
-            self.changed();
+            self.notify_changed();
         }
         if leads {
             // The time is read first: if the machine is suspended between these lines, the acknowledgement is as old as this time.
             let now = self.clock.now().as_nanos();
             let age = metrics.last_quorum_acked.map(|at| at.elapsed()).filter(|age| self.was_awake_for(*age));
-            let acked = age.map_or(NEVER, |age| now.saturating_sub(nanos(age)));
-            let acked = match VoteWeight::of(metrics) {
-                VoteWeight::Only => ALWAYS,
-                VoteWeight::OneOfSeveral => acked,
+            let acked = age.map_or(TIME_NEVER, |age| now.saturating_sub(nanos(age)));
+            let acked = match OwnVoterRole::from_metrics(metrics) {
+                OwnVoterRole::OnlyVoter => ALWAYS_ACKED,
+                OwnVoterRole::OneOfSeveral => acked,
                 // This node was removed from the voters, and openraft is about to transfer leadership by itself.
-                VoteWeight::None => NEVER,
+                OwnVoterRole::NonVoter => TIME_NEVER,
             };
             self.observe_contact(metrics);
-            self.quorum.acked.store(acked, Ordering::Release);
+            self.quorum_acks.acked_at_ns.store(acked, Ordering::Release);
             self.record_quorum_contact(acked, now);
         }
     }
 
     fn observe_contact(&self, metrics: &RaftMetrics<TypeConfig>) {
         let now = TokioInstant::now();
-        let acked = if VoteWeight::of(metrics) == VoteWeight::Only {
+        let acked = if OwnVoterRole::from_metrics(metrics) == OwnVoterRole::OnlyVoter {
             Some(now)
         } else {
             metrics.last_quorum_acked.map(|at| *at)
         };
-        let grace = lock(&self.quorum.contact).observe(metrics.current_term, acked, now);
-        self.quorum.grace.store(nanos(grace), Ordering::Release);
+        let grace = lock(&self.quorum_acks.contact).observe(metrics.current_term, acked, now);
+        self.quorum_acks.contact_grace_ns.store(nanos(grace), Ordering::Release);
     }
 
     /// Counts the last acknowledgement of a quorum as contact with the leader, which is this node. So a leader that is cut off reports since
     /// when it is.
     fn record_quorum_contact(&self, acked: u64, now: u64) {
         let last = match acked {
-            NEVER => return,
-            ALWAYS => now,
+            TIME_NEVER => return,
+            ALWAYS_ACKED => now,
             acked => acked,
         };
-        self.heard_at.fetch_max(last, Ordering::AcqRel);
+        self.leader_heard_at_ns.fetch_max(last, Ordering::AcqRel);
     }
 
     fn was_awake_for(&self, age: Duration) -> bool {
@@ -246,8 +246,8 @@ impl Leadership {
 
     fn age(&self, at: &AtomicU64) -> Option<Duration> {
         match at.load(Ordering::Acquire) {
-            NEVER => None,
-            ALWAYS => Some(Duration::ZERO),
+            TIME_NEVER => None,
+            ALWAYS_ACKED => Some(Duration::ZERO),
             at => Some(Duration::from_nanos(self.clock.now().as_nanos().saturating_sub(at))),
         }
     }
@@ -255,19 +255,19 @@ impl Leadership {
 
 /// The weight of this node's vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) enum VoteWeight {
-    Only,
+pub(in crate::raft) enum OwnVoterRole {
+    OnlyVoter,
     OneOfSeveral,
-    None,
+    NonVoter,
 }
 
-impl VoteWeight {
-    pub(in crate::raft) fn of(metrics: &RaftMetrics<TypeConfig>) -> VoteWeight {
+impl OwnVoterRole {
+    pub(in crate::raft) fn from_metrics(metrics: &RaftMetrics<TypeConfig>) -> OwnVoterRole {
         let membership = metrics.membership_config.membership();
         match (membership.voter_ids().any(|id| id == metrics.id), membership.voter_ids().count()) {
-            (true, 1) => VoteWeight::Only,
-            (true, _) => VoteWeight::OneOfSeveral,
-            (false, _) => VoteWeight::None,
+            (true, 1) => OwnVoterRole::OnlyVoter,
+            (true, _) => OwnVoterRole::OneOfSeveral,
+            (false, _) => OwnVoterRole::NonVoter,
         }
     }
 }
@@ -284,36 +284,36 @@ mod tests {
     #[test]
     fn a_conflict_lasts_from_the_first_mismatch_after_a_successful_append() {
         let leadership = Leadership::new(Clock::start(), Duration::from_millis(250));
-        assert_eq!(leadership.record_conflict(false), None);
-        let first = leadership.record_conflict(true);
-        while leadership.record_conflict(true) <= first {}
+        assert_eq!(leadership.record_log_conflict(false), None);
+        let first = leadership.record_log_conflict(true);
+        while leadership.record_log_conflict(true) <= first {}
         let fits = Instant::now();
-        assert_eq!(leadership.record_conflict(false), None);
-        assert!(leadership.record_conflict(true).unwrap() <= fits.elapsed(), "it counts from zero again");
+        assert_eq!(leadership.record_log_conflict(false), None);
+        assert!(leadership.record_log_conflict(true).unwrap() <= fits.elapsed(), "it counts from zero again");
     }
 
     #[test]
     fn a_leader_without_a_quorum_reports_since_when_it_has_none() {
         let clock = Clock::start();
         let leadership = Leadership::new(clock, Duration::from_millis(250));
-        assert_eq!(leadership.since_heard(), None);
+        assert_eq!(leadership.since_leader_heard(), None);
         let now = clock.now().as_nanos() + nanos(Duration::from_secs(10));
-        leadership.record_quorum_contact(NEVER, now);
-        assert_eq!(leadership.since_heard(), None);
+        leadership.record_quorum_contact(TIME_NEVER, now);
+        assert_eq!(leadership.since_leader_heard(), None);
         leadership.record_quorum_contact(1, now);
-        let first = leadership.since_heard().unwrap();
-        while leadership.since_heard().unwrap() <= first {}
-        leadership.record_quorum_contact(ALWAYS, now);
-        assert_eq!(leadership.since_heard(), Some(Duration::ZERO), "the only voter leads all the time");
+        let first = leadership.since_leader_heard().unwrap();
+        while leadership.since_leader_heard().unwrap() <= first {}
+        leadership.record_quorum_contact(ALWAYS_ACKED, now);
+        assert_eq!(leadership.since_leader_heard(), Some(Duration::ZERO), "the only voter leads all the time");
     }
 
     #[test]
     fn a_late_confirmation_of_an_earlier_term_does_not_replace_the_current_one() {
         let leadership = Leadership::new(Clock::start(), Duration::from_millis(250));
-        leadership.confirm(6);
-        leadership.confirm(5);
+        leadership.confirm_term(6);
+        leadership.confirm_term(5);
         assert!(leadership.is_confirmed(6));
-        leadership.confirm(7);
+        leadership.confirm_term(7);
         assert!(leadership.is_confirmed(7));
     }
 }

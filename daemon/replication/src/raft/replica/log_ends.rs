@@ -9,9 +9,9 @@ const SAMPLES_MAX: usize = 7200;
 
 /// The last index of this node's log at the times when it was seen to have grown, oldest first.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct LogEnds(VecDeque<(Timestamp, u64)>);
+pub(in crate::raft) struct LogEndHistory(VecDeque<(Timestamp, u64)>);
 
-impl LogEnds {
+impl LogEndHistory {
     /// Records that the log ends at `end` now.
     pub(in crate::raft) fn record(&mut self, now: Timestamp, end: u64) {
         let before = self.0.back().map(|(_, end)| *end);
@@ -41,11 +41,11 @@ impl LogEnds {
 
     /// Returns the time since the log was seen to have grown beyond `matched`, which is the minimum lag. `None`: it was not seen to have grown.
     pub(in crate::raft) fn lag_time(&self, now: Timestamp, matched: u64) -> Option<Duration> {
-        self.first_beyond(matched).map(|at| now.since(at))
+        self.first_time_beyond(matched).map(|at| now.since(at))
     }
 
     /// Returns the time at which the log was first seen to have grown beyond this index.
-    pub(super) fn first_beyond(&self, index: u64) -> Option<Timestamp> {
+    pub(super) fn first_time_beyond(&self, index: u64) -> Option<Timestamp> {
         self.0.get(self.0.partition_point(|(_, end)| *end <= index)).map(|(at, _)| *at)
     }
 }
@@ -54,54 +54,54 @@ impl LogEnds {
 mod tests {
     use super::*;
 
-    fn at(s: u64) -> Timestamp {
+    fn at_second(s: u64) -> Timestamp {
         Timestamp::from_start(Duration::from_secs(s))
     }
 
-    fn sampled(ends: &[(u64, u64)]) -> LogEnds {
-        let mut log = LogEnds::default();
-        ends.iter().for_each(|(s, end)| log.record(at(*s), *end));
+    fn history_of(ends: &[(u64, u64)]) -> LogEndHistory {
+        let mut log = LogEndHistory::default();
+        ends.iter().for_each(|(s, end)| log.record(at_second(*s), *end));
         log
     }
 
     #[test]
     fn a_peer_is_behind_since_the_log_grew_beyond_its_last_entry() {
-        let log = sampled(&[(1, 10), (2, 20), (3, 20), (4, 20), (5, 30)]);
+        let log = history_of(&[(1, 10), (2, 20), (3, 20), (4, 20), (5, 30)]);
         for (matched, seconds) in
             [(30, None), (29, Some(4)), (20, Some(4)), (19, Some(7)), (10, Some(7)), (9, Some(8)), (0, Some(8))]
         {
-            assert_eq!(log.lag_time(at(9), matched), seconds.map(Duration::from_secs), "has {matched}");
+            assert_eq!(log.lag_time(at_second(9), matched), seconds.map(Duration::from_secs), "has {matched}");
         }
-        assert_eq!(LogEnds::default().lag_time(at(9), 0), None, "nothing was seen yet");
+        assert_eq!(LogEndHistory::default().lag_time(at_second(9), 0), None, "nothing was seen yet");
     }
 
     #[test]
     fn truncating_the_log_discards_later_samples() {
-        let log = sampled(&[(1, 10), (2, 50), (3, 40), (4, 45)]);
-        assert_eq!(log.lag_time(at(9), 20), Some(Duration::from_secs(6)), "since it was first seen");
-        assert_eq!(log.lag_time(at(9), 44), Some(Duration::from_secs(5)));
+        let log = history_of(&[(1, 10), (2, 50), (3, 40), (4, 45)]);
+        assert_eq!(log.lag_time(at_second(9), 20), Some(Duration::from_secs(6)), "since it was first seen");
+        assert_eq!(log.lag_time(at_second(9), 44), Some(Duration::from_secs(5)));
     }
 
     #[test]
     fn the_number_of_samples_is_bounded_and_they_reach_back_to_the_start() {
-        let mut log = LogEnds::default();
-        (0..8_000).for_each(|s| log.record(at(s), s));
+        let mut log = LogEndHistory::default();
+        (0..8_000).for_each(|s| log.record(at_second(s), s));
         assert_eq!(log.0.len(), SAMPLES_MAX);
-        assert_eq!(log.lag_time(at(8_000), 7_998), Some(Duration::from_secs(1)));
-        let far = log.lag_time(at(8_000), 1_999).unwrap().as_secs();
+        assert_eq!(log.lag_time(at_second(8_000), 7_998), Some(Duration::from_secs(1)));
+        let far = log.lag_time(at_second(8_000), 1_999).unwrap().as_secs();
         assert!((5_950..=6_000).contains(&far), "of {far} s ago there is a look");
-        assert_eq!(log.0.front(), Some(&(at(0), 0)));
+        assert_eq!(log.0.front(), Some(&(at_second(0), 0)));
     }
 
     #[test]
     fn the_oldest_entry_is_as_old_as_the_first_sample_after_the_purged_ones() {
-        let log = sampled(&[(1, 10), (2, 20), (9, 30)]);
+        let log = history_of(&[(1, 10), (2, 20), (9, 30)]);
         assert_eq!(
-            log.lag_time(at(10), 0),
+            log.lag_time(at_second(10), 0),
             Some(Duration::from_secs(9)),
             "older than the start of this node: at least this old"
         );
-        assert_eq!(log.lag_time(at(10), 20), Some(Duration::from_secs(1)));
-        assert_eq!(log.lag_time(at(10), 30), None, "everything is purged");
+        assert_eq!(log.lag_time(at_second(10), 20), Some(Duration::from_secs(1)));
+        assert_eq!(log.lag_time(at_second(10), 30), None, "everything is purged");
     }
 }

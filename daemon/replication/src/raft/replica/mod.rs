@@ -10,23 +10,23 @@ mod progress;
 mod status;
 mod tasks;
 
-use disk::Disk;
+use disk::DiskSpeedMeter;
 pub(super) use disk::STALL_THRESHOLD;
-pub(super) use leadership::{Leadership, RETRY_BACKOFF_MIN, VoteWeight};
-pub(super) use log_ends::LogEnds;
+pub(super) use leadership::{Leadership, OwnVoterRole, RETRY_BACKOFF_MIN};
+pub(super) use log_ends::LogEndHistory;
 pub(super) use participation::Participation;
-pub(super) use progress::{FASTER_FACTOR, MemberProgress, ProgressMeter, Sample, UNREPORTED};
+pub(super) use progress::{LogPositions, MemberProgress, OUTPACED_FACTOR, ProgressMeter, UNREPORTED_PROGRESS};
 pub(super) use status::role_of;
-pub use status::{Contact, MemberStatus, Peer, Role, Status, node_uuid};
+pub use status::{LeaderContact, MemberStatus, Peer, Role, Status, node_uuid};
 pub(super) use tasks::Tasks;
 
-use super::config::Settings;
+use super::config::RuntimeSettings;
 use super::messages::{EntryRefusal, PeerResponse, PeerResult, Progress, Refusal, Request};
 use crate::clock::Clock;
 use crate::metrics::ReplicationMetrics;
 use crate::peer::{CallError, Pool};
 use crate::raft_types::{LeaderId, NodeInfo, TypeConfig};
-use crate::storage::{Identity, Space, StateMachine, StateStore, Storage};
+use crate::storage::{Identity, SpaceMonitor, StateMachine, StateStore, Storage};
 use crate::watch::Watches;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -39,18 +39,18 @@ use std::time::Duration;
 pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// The number of leases without a leader after which an election cannot be the reason.
-const LEASES_SILENT: u32 = 6;
+const LEADERLESS_AFTER_LEASES: u32 = 6;
 
 /// The data of this node that every part of consensus needs.
 pub(super) struct Replica {
     pub(super) raft: Raft,
     pub(super) storage: Storage,
-    pub(super) space: Arc<Space>,
+    pub(super) space: Arc<SpaceMonitor>,
     pub(super) pool: Pool,
     pub(super) identity: Identity,
     /// The name and the addresses that the membership should have for this node.
     pub(super) info: ArcSwap<NodeInfo>,
-    pub(super) settings: Settings,
+    pub(super) settings: RuntimeSettings,
     pub(super) clock: Clock,
     pub(super) metrics: ReplicationMetrics,
     pub(super) tasks: Tasks,
@@ -62,7 +62,7 @@ pub(super) struct Replica {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CallFailed {
     #[error(transparent)]
-    Call(#[from] CallError),
+    Transport(#[from] CallError),
     #[error("its response cannot be read: {0}")]
     Decode(#[from] DecodeError),
     #[error(transparent)]
@@ -81,16 +81,16 @@ impl Replica {
     }
 
     /// Returns the judge of this node's disks.
-    pub(super) fn disk(&self) -> Disk {
-        Disk::of(&self.storage)
+    pub(super) fn disk_meter(&self) -> DiskSpeedMeter {
+        DiskSpeedMeter::from_storage(&self.storage)
     }
 
     /// Returns for how long an overdue write has waited for this node's disks, if there is one.
-    pub(super) fn overdue_write(&self) -> Option<Duration> {
-        self.disk().overdue(self.settings.lease)
+    pub(super) fn overdue_write_wait(&self) -> Option<Duration> {
+        self.disk_meter().overdue_write_wait(self.settings.lease)
     }
 
-    pub(super) fn meter(&self) -> &ProgressMeter {
+    pub(super) fn progress_meter(&self) -> &ProgressMeter {
         &self.participation.meter
     }
 
@@ -98,10 +98,10 @@ impl Replica {
     pub(super) fn progress(&self) -> Progress {
         let refusal = if self.space.is_unwritable() { EntryRefusal::DiskReadOnly } else { EntryRefusal::DiskFull };
         Progress {
-            waited: self.meter().waited(self.clock.now()),
-            limit: self.meter().limit(self.disk().last_write()),
+            oldest_entry_wait: self.progress_meter().oldest_entry_wait(self.clock.now()),
+            stall_threshold: self.progress_meter().stall_threshold(self.disk_meter().last_write_time()),
             refusal: self.space.is_critical().then_some(refusal),
-            handovers: self.meter().handovers(self.clock.now()),
+            recent_handovers: self.progress_meter().recent_handovers(self.clock.now()),
         }
     }
 
@@ -110,13 +110,13 @@ impl Replica {
         if id == self.identity.node_id {
             self.progress()
         } else {
-            self.meter().of_member(id, matched, self.clock.now())
+            self.progress_meter().member_progress(id, matched, self.clock.now())
         }
     }
 
     /// Returns for how long the state has lacked a committed entry, if that is longer than the usual delay of replication.
-    pub(super) fn overdue_entry(&self) -> Option<Duration> {
-        Some(self.meter().apply_wait(self.clock.now())).filter(|waited| *waited >= self.settings.lease)
+    pub(super) fn overdue_entry_wait(&self) -> Option<Duration> {
+        Some(self.progress_meter().apply_wait(self.clock.now())).filter(|waited| *waited >= self.settings.lease)
     }
 
     /// Returns the watches, which wake waiters when the state changes.
@@ -130,21 +130,26 @@ impl Replica {
     }
 
     /// Returns this node's knowledge of its leader. This reads only a few atomics.
-    pub(super) fn contact(&self) -> Contact {
+    pub(super) fn leader_contact(&self) -> LeaderContact {
         let myself = self.identity.node_id;
         let leader = self.leadership.leader(myself);
         let is_leader = leader == Some(myself);
-        let since_heard = if is_leader { Some(Duration::ZERO) } else { self.leadership.since_heard() };
-        let age = match since_heard.filter(|_| is_leader || self.participation.has_caught_up()) {
-            Some(silence) => silence.max(self.overdue_entry().unwrap_or_default()),
+        let since_heard = if is_leader { Some(Duration::ZERO) } else { self.leadership.since_leader_heard() };
+        let staleness = match since_heard.filter(|_| is_leader || self.participation.has_caught_up()) {
+            Some(silence) => silence.max(self.overdue_entry_wait().unwrap_or_default()),
             // The cluster may have changed at any time since the newest entry that this node has.
-            None => self.state().cluster_clock().newest_entry_age().unwrap_or_default().max(self.clock.now().elapsed()),
+            None => self
+                .state()
+                .cluster_clock()
+                .newest_entry_age()
+                .unwrap_or_default()
+                .max(self.clock.now().since_clock_start()),
         };
-        Contact { known_leader: leader.is_some(), is_leader, since_heard, age }
+        LeaderContact { is_leader_known: leader.is_some(), is_leader, since_heard, staleness }
     }
 
     /// Whether this node leads, as far as openraft knows. Whether it may answer is another question.
-    pub(super) fn leads(&self) -> bool {
+    pub(super) fn claims_leadership(&self) -> bool {
         self.leadership.claimed_leader() == Some(self.identity.node_id)
     }
 
@@ -155,12 +160,12 @@ impl Replica {
             let now = metrics.borrow_watched();
             (now.state, now.vote.leader_id.term)
         };
-        (state == ServerState::Leader && self.contact().is_leader).then_some(term)
+        (state == ServerState::Leader && self.leader_contact().is_leader).then_some(term)
     }
 
     /// Whether this node leads and no majority answers it.
     pub(super) fn leads_without_quorum(&self) -> bool {
-        self.leads() && !self.leadership.has_quorum()
+        self.claims_leadership() && !self.leadership.has_quorum()
     }
 
     /// Returns another node that openraft names as the leader, acknowledged or not. It is the node to send requests to.
@@ -176,15 +181,15 @@ impl Replica {
 
     /// Whether there was no contact to a leader for longer than an election takes.
     pub(super) fn is_leaderless(&self) -> bool {
-        let contact = self.contact();
-        let silent_max = self.settings.lease * LEASES_SILENT;
-        let up_long = self.participation.time_eligible(self.clock.now()) >= silent_max;
+        let contact = self.leader_contact();
+        let silent_max = self.settings.lease * LEADERLESS_AFTER_LEASES;
+        let up_long = self.participation.time_eligible_to_vote(self.clock.now()) >= silent_max;
         let silent = contact.since_heard.map_or(up_long, |since| since >= silent_max);
-        !contact.known_leader && silent
+        !contact.is_leader_known && silent
     }
 
     /// Returns how long a request waits for a leader. In an outage, the wait would only delay a node that is stopping.
-    pub(super) fn leader_wait(&self) -> Duration {
+    pub(super) fn leader_wait_max(&self) -> Duration {
         if self.participation.is_draining() && self.is_leaderless() {
             Duration::ZERO
         } else {
@@ -217,11 +222,11 @@ impl Replica {
 
     /// Whether this node is the only voter.
     pub(super) fn is_only_voter(&self) -> bool {
-        VoteWeight::of(&self.raft.metrics().borrow_watched()) == VoteWeight::Only
+        OwnVoterRole::from_metrics(&self.raft.metrics().borrow_watched()) == OwnVoterRole::OnlyVoter
     }
 
     /// Returns the leader that this node last voted for.
-    pub(super) fn voted(&self) -> Option<LeaderId> {
+    pub(super) fn last_vote(&self) -> Option<LeaderId> {
         self.storage.log.vote().map(|vote| vote.leader_id)
     }
 
@@ -238,7 +243,7 @@ impl Replica {
 
     /// Returns the reason why this node no longer takes part, if its disk was restored to an older state.
     pub(super) fn rollback_reason(&self) -> Option<String> {
-        let how = self.pool.disks().own_rollback_reason()?;
+        let how = self.pool.disk_states().own_rollback_reason()?;
         Some(format!(
             "its disk was reset to an older state ({how}); the node joins the cluster again by itself, under another \
              id, as soon as a leader admits it"
@@ -246,12 +251,12 @@ impl Replica {
     }
 
     /// Returns the reason why this node answers no clients, if it is fenced.
-    pub(super) fn fenced(&self) -> Option<String> {
-        self.rollback_reason().or_else(|| self.storage.fence.why())
+    pub(super) fn fence_reason(&self) -> Option<String> {
+        self.rollback_reason().or_else(|| self.storage.fence.reason())
     }
 
     pub(super) fn is_fenced(&self) -> bool {
-        self.storage.fence.is_up() || self.pool.disks().is_own_rolled_back()
+        self.storage.fence.is_fenced() || self.pool.disk_states().is_own_rolled_back()
     }
 
     /// Enables elections if this node may campaign. It may not while it is fenced, unless no other node could lead.

@@ -12,21 +12,21 @@ use tokio::sync::watch;
 /// The limits on the participation of this node.
 pub(in crate::raft) struct Participation {
     /// The reason why this node no longer belongs to the cluster.
-    departed: watch::Sender<Option<String>>,
+    departure_reason: watch::Sender<Option<String>>,
     /// Whether a client of this node has asked that it leaves the cluster.
     is_leaving: AtomicBool,
     /// Whether that reason is that the cluster was recovered and continued without it.
-    left_behind: AtomicBool,
+    is_excluded_by_recovery: AtomicBool,
     /// Whether this node completes its last requests before it stops.
     is_draining: AtomicBool,
     /// The reason why this node must stop.
-    failed: watch::Sender<Option<String>>,
+    failure_reason: watch::Sender<Option<String>>,
     /// The time before which no vote is given, because a restarted voter has forgotten its promise to a leader.
     may_vote_after: Timestamp,
     /// Whether the lease that this node may have granted before its start is over.
     may_campaign: AtomicBool,
     /// Whether the node has caught up with a leader since its start.
-    caught_up: AtomicBool,
+    has_caught_up: AtomicBool,
     /// The fenced members, as far as the leader knows.
     fenced_members: Mutex<BTreeSet<u64>>,
     pub(super) meter: ProgressMeter,
@@ -35,14 +35,14 @@ pub(in crate::raft) struct Participation {
 impl Participation {
     pub(in crate::raft) fn new(clock: Clock, lease: Duration) -> Participation {
         Participation {
-            departed: watch::Sender::new(None),
+            departure_reason: watch::Sender::new(None),
             is_leaving: AtomicBool::new(false),
-            left_behind: AtomicBool::new(false),
+            is_excluded_by_recovery: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
-            failed: watch::Sender::new(None),
+            failure_reason: watch::Sender::new(None),
             may_vote_after: clock.now().plus(lease),
             may_campaign: AtomicBool::new(false),
-            caught_up: AtomicBool::new(false),
+            has_caught_up: AtomicBool::new(false),
             fenced_members: Mutex::default(),
             meter: ProgressMeter::default(),
         }
@@ -50,20 +50,20 @@ impl Participation {
 
     /// Records that this node no longer belongs to the cluster.
     pub(super) fn depart(&self, reason: String) {
-        self.departed.send_replace(Some(reason));
+        self.departure_reason.send_replace(Some(reason));
     }
 
     pub(in crate::raft) fn has_departed(&self) -> bool {
-        self.departed.borrow().is_some()
+        self.departure_reason.borrow().is_some()
     }
 
-    pub(in crate::raft) fn why_departed(&self) -> Option<String> {
-        self.departed.borrow().clone()
+    pub(in crate::raft) fn departure_reason(&self) -> Option<String> {
+        self.departure_reason.borrow().clone()
     }
 
     /// Waits until this node learns that it no longer belongs to the cluster. Returns the reason as text for users.
-    pub(in crate::raft) async fn departure(&self) -> String {
-        until_some(&self.departed).await
+    pub(in crate::raft) async fn until_departed(&self) -> String {
+        until_some(&self.departure_reason).await
     }
 
     /// Records whether this node is leaving at the request of one of its clients.
@@ -76,12 +76,12 @@ impl Participation {
     }
 
     /// Records that the cluster was recovered and continued without this node.
-    pub(in crate::raft) fn set_left_behind(&self) {
-        self.left_behind.store(true, Ordering::SeqCst);
+    pub(in crate::raft) fn set_excluded_by_recovery(&self) {
+        self.is_excluded_by_recovery.store(true, Ordering::SeqCst);
     }
 
-    pub(in crate::raft) fn is_left_behind(&self) -> bool {
-        self.left_behind.load(Ordering::SeqCst)
+    pub(in crate::raft) fn is_excluded_by_recovery(&self) -> bool {
+        self.is_excluded_by_recovery.load(Ordering::SeqCst)
     }
 
     /// Records that this node completes its last requests before it stops.
@@ -95,12 +95,12 @@ impl Participation {
 
     /// Records that the raft core or the storage has failed.
     pub(in crate::raft) fn fail(&self, reason: String) {
-        self.failed.send_replace(Some(reason));
+        self.failure_reason.send_replace(Some(reason));
     }
 
     /// Waits until the raft core or the storage has failed, and returns the reason.
-    pub(in crate::raft) async fn failure(&self) -> String {
-        until_some(&self.failed).await
+    pub(in crate::raft) async fn until_failed(&self) -> String {
+        until_some(&self.failure_reason).await
     }
 
     /// Whether a vote now breaks no promise that this node may have made before its start.
@@ -109,7 +109,7 @@ impl Participation {
     }
 
     /// Returns the time for which this node has been allowed to vote; zero before.
-    pub(in crate::raft) fn time_eligible(&self, now: Timestamp) -> Duration {
+    pub(in crate::raft) fn time_eligible_to_vote(&self, now: Timestamp) -> Duration {
         now.since(self.may_vote_after)
     }
 
@@ -122,11 +122,11 @@ impl Participation {
     }
 
     pub(in crate::raft) fn has_caught_up(&self) -> bool {
-        self.caught_up.load(Ordering::Acquire)
+        self.has_caught_up.load(Ordering::Acquire)
     }
 
     pub(in crate::raft) fn set_caught_up(&self) {
-        self.caught_up.store(true, Ordering::Release);
+        self.has_caught_up.store(true, Ordering::Release);
     }
 
     /// Returns the fenced members, as far as the leader knows.

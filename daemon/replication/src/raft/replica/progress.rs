@@ -7,7 +7,7 @@
 
 use super::super::messages::Progress;
 use super::disk::STALL_THRESHOLD;
-use super::log_ends::LogEnds;
+use super::log_ends::LogEndHistory;
 use crate::clock::Timestamp;
 use konsul_api::sync::lock;
 use std::collections::BTreeMap;
@@ -17,24 +17,28 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// Another server is clearly faster if its longest wait fits this many times into that of this one.
-pub(in crate::raft) const FASTER_FACTOR: u32 = 4;
+pub(in crate::raft) const OUTPACED_FACTOR: u32 = 4;
 /// It is also clearly faster if it has waited this much less, so that a long stall of all servers does not excuse the last one for hours.
-const FASTER_MARGIN: Duration = Duration::from_secs(30);
+const OUTPACED_MARGIN: Duration = Duration::from_secs(30);
 /// The report of a member is ignored after this time.
 const REPORT_LIFETIME: Duration = Duration::from_secs(2);
 /// A hand-over for lack of progress is reported for this long.
 const HANDOVER_RETENTION: Duration = Duration::from_secs(600);
 /// The progress of a member that does not report it.
-pub(in crate::raft) const UNREPORTED: Progress =
-    Progress { waited: Duration::ZERO, limit: STALL_THRESHOLD, refusal: None, handovers: 0 };
+pub(in crate::raft) const UNREPORTED_PROGRESS: Progress = Progress {
+    oldest_entry_wait: Duration::ZERO,
+    stall_threshold: STALL_THRESHOLD,
+    refusal: None,
+    recent_handovers: 0,
+};
 /// The value of a time while no entry waits.
-const NO_WAIT: u64 = u64::MAX;
+const NO_ENTRY_WAITING: u64 = u64::MAX;
 
 /// The positions of this node in the log at one time.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::raft) struct Sample {
-    pub(in crate::raft) committed: u64,
-    pub(in crate::raft) applied: u64,
+pub(in crate::raft) struct LogPositions {
+    pub(in crate::raft) commit_index: u64,
+    pub(in crate::raft) applied_index: u64,
     /// Whether this node leads, and has writes that are not committed yet.
     pub(in crate::raft) has_uncommitted: bool,
     /// Whether this node has won an election, and no majority has acknowledged it yet. No wait before that counts against it: otherwise a slow
@@ -50,14 +54,14 @@ pub(in crate::raft) struct MemberProgress {
     pub(in crate::raft) has_space: bool,
     /// Its longest wait for an entry or for its disk, since the present wait of this node began.
     pub(in crate::raft) longest_wait: Duration,
-    pub(in crate::raft) received: Timestamp,
+    pub(in crate::raft) received_at: Timestamp,
 }
 
 impl MemberProgress {
     /// Whether this member works, and is clearly faster than a node that has waited for this long.
     pub(in crate::raft) fn is_faster(&self, waited: Duration) -> bool {
-        let enough = self.longest_wait.saturating_mul(FASTER_FACTOR).min(self.longest_wait + FASTER_MARGIN);
-        self.progress.fault().is_none() && waited >= enough
+        let enough = self.longest_wait.saturating_mul(OUTPACED_FACTOR).min(self.longest_wait + OUTPACED_MARGIN);
+        self.progress.unhealthy_reason().is_none() && waited >= enough
     }
 }
 
@@ -65,35 +69,35 @@ impl MemberProgress {
 #[derive(Debug)]
 pub(in crate::raft) struct ProgressMeter {
     /// The highest index that is known to be committed. This node may lack the entry.
-    committed: AtomicU64,
+    known_commit_index: AtomicU64,
     /// The time at which the oldest entry that is not applied was known to be committed, in nanoseconds of the process clock.
-    unapplied_since: AtomicU64,
-    history: Mutex<History>,
+    unapplied_since_ns: AtomicU64,
+    history: Mutex<ProgressHistory>,
     is_outpaced: watch::Sender<bool>,
 }
 
 #[derive(Debug, Default)]
-struct History {
-    commits: LogEnds,
+struct ProgressHistory {
+    commits: LogEndHistory,
     /// The time at which this node last took office as the leader.
     leader_since: Timestamp,
     /// The last time at which this node did not lead.
-    followed_until: Timestamp,
+    last_follower_at: Timestamp,
     /// The commit index of this leader, and the time since which it has not advanced although writes wait. It counts from the last commit,
     /// because a leader that works through a backlog commits what it is given.
-    uncommitted: Option<(u64, Timestamp)>,
+    commit_waiting_since: Option<(u64, Timestamp)>,
     /// The additional time that the uncommitted writes may take because of their size.
-    transfer_time: Duration,
-    members: BTreeMap<u64, MemberProgress>,
+    large_write_allowance: Duration,
+    report_by_member: BTreeMap<u64, MemberProgress>,
     /// The times at which this node recently gave up leadership for lack of progress.
-    handovers: Vec<Timestamp>,
+    handover_times: Vec<Timestamp>,
 }
 
 impl Default for ProgressMeter {
     fn default() -> ProgressMeter {
         ProgressMeter {
-            committed: AtomicU64::new(0),
-            unapplied_since: AtomicU64::new(NO_WAIT),
+            known_commit_index: AtomicU64::new(0),
+            unapplied_since_ns: AtomicU64::new(NO_ENTRY_WAITING),
             history: Mutex::default(),
             is_outpaced: watch::Sender::new(false),
         }
@@ -103,91 +107,92 @@ impl Default for ProgressMeter {
 impl ProgressMeter {
     /// Records the commit index in the message of a leader.
     pub(in crate::raft) fn learn_committed(&self, index: u64) {
-        self.committed.fetch_max(index, Ordering::Relaxed);
+        self.known_commit_index.fetch_max(index, Ordering::Relaxed);
     }
 
     /// Records the positions of this node. `transfer_time`: how long its uncommitted writes may take on a slow link.
-    pub(in crate::raft) fn sample(&self, now: Timestamp, sample: Sample, transfer_time: Duration) {
-        self.learn_committed(sample.committed);
-        let committed = self.committed.load(Ordering::Relaxed);
+    pub(in crate::raft) fn record_positions(&self, now: Timestamp, sample: LogPositions, transfer_time: Duration) {
+        self.learn_committed(sample.commit_index);
+        let committed = self.known_commit_index.load(Ordering::Relaxed);
         let mut history = lock(&self.history);
         history.commits.record(now, committed);
         if sample.is_unconfirmed_leader {
             history.leader_since = now;
-            history.uncommitted = None;
+            history.commit_waiting_since = None;
         }
-        let since = history.commits.first_beyond(sample.applied).map(|since| since.max(history.leader_since));
-        self.unapplied_since.store(since.map_or(NO_WAIT, Timestamp::as_nanos), Ordering::Relaxed);
-        let unchanged = history.uncommitted.filter(|(index, _)| *index == committed);
-        history.uncommitted = sample.has_uncommitted.then(|| unchanged.unwrap_or((committed, now)));
-        history.transfer_time =
+        let since =
+            history.commits.first_time_beyond(sample.applied_index).map(|since| since.max(history.leader_since));
+        self.unapplied_since_ns.store(since.map_or(NO_ENTRY_WAITING, Timestamp::as_nanos), Ordering::Relaxed);
+        let unchanged = history.commit_waiting_since.filter(|(index, _)| *index == committed);
+        history.commit_waiting_since = sample.has_uncommitted.then(|| unchanged.unwrap_or((committed, now)));
+        history.large_write_allowance =
             if sample.has_uncommitted { transfer_time.min(STALL_THRESHOLD) } else { Duration::ZERO };
     }
 
     /// Records that this node does not lead now.
     pub(in crate::raft) fn record_following(&self, now: Timestamp) {
-        lock(&self.history).followed_until = now;
+        lock(&self.history).last_follower_at = now;
     }
 
     /// Returns for how long the state of this node has lacked a committed entry.
     pub(in crate::raft) fn apply_wait(&self, now: Timestamp) -> Duration {
-        match self.unapplied_since.load(Ordering::Relaxed) {
-            NO_WAIT => Duration::ZERO,
+        match self.unapplied_since_ns.load(Ordering::Relaxed) {
+            NO_ENTRY_WAITING => Duration::ZERO,
             since => now.since(Timestamp::from_nanos(since)),
         }
     }
 
     /// Returns the measure of progress.
-    pub(in crate::raft) fn waited(&self, now: Timestamp) -> Duration {
-        let commit_wait = lock(&self.history).uncommitted.map(|(_, since)| now.since(since));
+    pub(in crate::raft) fn oldest_entry_wait(&self, now: Timestamp) -> Duration {
+        let commit_wait = lock(&self.history).commit_waiting_since.map(|(_, since)| now.since(since));
         self.apply_wait(now).max(commit_wait.unwrap_or_default())
     }
 
     /// Returns the wait from which on this node is stalled. An entry may wait for the write before its own, so a disk that completes
     /// its writes slowly extends the limit by two of them.
-    pub(super) fn limit(&self, last_write: Duration) -> Duration {
-        STALL_THRESHOLD + last_write.min(STALL_THRESHOLD) * 2 + lock(&self.history).transfer_time
+    pub(super) fn stall_threshold(&self, last_write: Duration) -> Duration {
+        STALL_THRESHOLD + last_write.min(STALL_THRESHOLD) * 2 + lock(&self.history).large_write_allowance
     }
 
     /// Records that this node gives up leadership for lack of progress.
     pub(in crate::raft) fn record_handover(&self, now: Timestamp) {
-        lock(&self.history).handovers.push(now);
+        lock(&self.history).handover_times.push(now);
     }
 
     /// Counts the recent hand-overs.
-    pub(super) fn handovers(&self, now: Timestamp) -> usize {
-        let handovers = &mut lock(&self.history).handovers;
+    pub(super) fn recent_handovers(&self, now: Timestamp) -> usize {
+        let handovers = &mut lock(&self.history).handover_times;
         handovers.retain(|at| now.since(*at) < HANDOVER_RETENTION);
         handovers.len()
     }
 
     /// Records the report of a member.
-    pub(in crate::raft) fn record(&self, id: u64, report: MemberProgress) {
-        let own_wait = self.waited(report.received);
-        let members = &mut lock(&self.history).members;
+    pub(in crate::raft) fn record_report(&self, id: u64, report: MemberProgress) {
+        let own_wait = self.oldest_entry_wait(report.received_at);
+        let members = &mut lock(&self.history).report_by_member;
         // An older report describes the time before this wait.
-        members.retain(|_, known| report.received.since(known.received) < own_wait.max(REPORT_LIFETIME));
-        let before = members.get(&id).filter(|known| report.received.since(known.received) < own_wait);
+        members.retain(|_, known| report.received_at.since(known.received_at) < own_wait.max(REPORT_LIFETIME));
+        let before = members.get(&id).filter(|known| report.received_at.since(known.received_at) < own_wait);
         let longest_wait = before.map_or(Duration::ZERO, |known| known.longest_wait).max(report.longest_wait);
         members.insert(id, MemberProgress { longest_wait: longest_wait.min(own_wait), ..report });
     }
 
     /// Returns the current reports of the other members, by node id.
-    pub(in crate::raft) fn members(&self, now: Timestamp) -> BTreeMap<u64, MemberProgress> {
-        let mut members = lock(&self.history).members.clone();
-        members.retain(|_, known| now.since(known.received) < REPORT_LIFETIME);
+    pub(in crate::raft) fn member_reports(&self, now: Timestamp) -> BTreeMap<u64, MemberProgress> {
+        let mut members = lock(&self.history).report_by_member.clone();
+        members.retain(|_, known| now.since(known.received_at) < REPORT_LIFETIME);
         members
     }
 
     /// Returns the progress of a member whose log ends at `matched`, as its leader knows it. The log counts even without a report: the
     /// member may have just started, or run a version before 0.5.0. A new leader first searches for the end of the log, and `matched`
     /// is too low meanwhile. So no time before its election counts.
-    pub(super) fn of_member(&self, id: u64, matched: Option<u64>, now: Timestamp) -> Progress {
-        let reported = self.members(now).get(&id).map_or(UNREPORTED, |known| known.progress);
+    pub(super) fn member_progress(&self, id: u64, matched: Option<u64>, now: Timestamp) -> Progress {
+        let reported = self.member_reports(now).get(&id).map_or(UNREPORTED_PROGRESS, |known| known.progress);
         let history = lock(&self.history);
-        let missing_since = matched.and_then(|matched| history.commits.first_beyond(matched));
-        let missing_for = missing_since.map_or(Duration::ZERO, |since| now.since(since.max(history.followed_until)));
-        Progress { waited: reported.waited.max(missing_for), ..reported }
+        let missing_since = matched.and_then(|matched| history.commits.first_time_beyond(matched));
+        let missing_for = missing_since.map_or(Duration::ZERO, |since| now.since(since.max(history.last_follower_at)));
+        Progress { oldest_entry_wait: reported.oldest_entry_wait.max(missing_for), ..reported }
     }
 
     /// Records whether other servers have a clearly newer state. Returns whether that has changed.
@@ -211,72 +216,84 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn at(s: u32) -> Timestamp {
+    fn at_second(s: u32) -> Timestamp {
         Timestamp::from_start(SECOND * s)
     }
 
-    fn sampled(meter: &ProgressMeter, s: u32, [committed, applied]: [u64; 2], has_uncommitted: bool) -> u64 {
-        meter.sample(
-            at(s),
-            Sample { committed, applied, has_uncommitted, is_unconfirmed_leader: false },
+    fn wait_after_sample(
+        meter: &ProgressMeter,
+        s: u32,
+        [commit_index, applied_index]: [u64; 2],
+        has_uncommitted: bool,
+    ) -> u64 {
+        meter.record_positions(
+            at_second(s),
+            LogPositions { commit_index, applied_index, has_uncommitted, is_unconfirmed_leader: false },
             Duration::ZERO,
         );
-        meter.waited(at(s)).as_secs()
+        meter.oldest_entry_wait(at_second(s)).as_secs()
     }
 
     fn report(s: u32, waited_s: u32) -> MemberProgress {
-        let progress = Progress { waited: SECOND * waited_s, ..UNREPORTED };
-        MemberProgress { progress, has_space: true, longest_wait: progress.waited, received: at(s) }
+        let progress = Progress { oldest_entry_wait: SECOND * waited_s, ..UNREPORTED_PROGRESS };
+        MemberProgress {
+            progress,
+            has_space: true,
+            longest_wait: progress.oldest_entry_wait,
+            received_at: at_second(s),
+        }
     }
 
     #[test]
     fn one_old_entry_is_a_stall_but_many_new_ones_and_an_idle_log_are_not() {
         let meter = ProgressMeter::default();
-        assert_eq!(sampled(&meter, 1, [5, 5], false), 0);
-        assert_eq!(sampled(&meter, 900, [5, 5], false), 0);
-        assert_eq!(sampled(&meter, 901, [90_000, 5], false), 0);
+        assert_eq!(wait_after_sample(&meter, 1, [5, 5], false), 0);
+        assert_eq!(wait_after_sample(&meter, 900, [5, 5], false), 0);
+        assert_eq!(wait_after_sample(&meter, 901, [90_000, 5], false), 0);
         meter.learn_committed(90_001);
-        assert_eq!(sampled(&meter, 902, [90_000, 90_000], false), 0);
-        assert_eq!(sampled(&meter, 910, [90_000, 90_000], false), 8, "only a heartbeat has named the entry");
-        assert_eq!(sampled(&meter, 911, [90_001, 90_001], false), 0);
+        assert_eq!(wait_after_sample(&meter, 902, [90_000, 90_000], false), 0);
+        assert_eq!(wait_after_sample(&meter, 910, [90_000, 90_000], false), 8, "only a heartbeat has named the entry");
+        assert_eq!(wait_after_sample(&meter, 911, [90_001, 90_001], false), 0);
     }
 
     #[test]
     fn the_wait_of_a_leader_is_measured_from_its_last_commit() {
         let meter = ProgressMeter::default();
-        let waits = [(1, 5), (3, 5), (4, 6), (9, 6)].map(|(s, index)| sampled(&meter, s, [index, index], true));
+        let waits =
+            [(1, 5), (3, 5), (4, 6), (9, 6)].map(|(s, index)| wait_after_sample(&meter, s, [index, index], true));
         assert_eq!(waits, [0, 2, 0, 5]);
-        assert_eq!(meter.apply_wait(at(9)), Duration::ZERO, "its state is current");
-        assert_eq!(sampled(&meter, 10, [6, 6], false), 0, "it no longer leads");
+        assert_eq!(meter.apply_wait(at_second(9)), Duration::ZERO, "its state is current");
+        assert_eq!(wait_after_sample(&meter, 10, [6, 6], false), 0, "it no longer leads");
     }
 
     #[test]
     fn the_time_of_an_election_does_not_count_against_its_winner() {
         let meter = ProgressMeter::default();
-        sampled(&meter, 1, [6, 5], true);
-        let elected = Sample { committed: 6, applied: 5, has_uncommitted: true, is_unconfirmed_leader: true };
-        meter.sample(at(8), elected, Duration::ZERO);
-        assert_eq!(sampled(&meter, 9, [6, 5], true), 1);
+        wait_after_sample(&meter, 1, [6, 5], true);
+        let elected =
+            LogPositions { commit_index: 6, applied_index: 5, has_uncommitted: true, is_unconfirmed_leader: true };
+        meter.record_positions(at_second(8), elected, Duration::ZERO);
+        assert_eq!(wait_after_sample(&meter, 9, [6, 5], true), 1);
     }
 
     #[test]
     fn a_member_does_not_seem_stalled_while_a_new_leader_searches_for_the_end_of_its_log() {
         let meter = ProgressMeter::default();
-        sampled(&meter, 1, [6, 6], false);
-        meter.record_following(at(60));
-        assert_eq!([61, 63].map(|s| meter.of_member(2, Some(3), at(s)).is_stalled()), [false, true]);
+        wait_after_sample(&meter, 1, [6, 6], false);
+        meter.record_following(at_second(60));
+        assert_eq!([61, 63].map(|s| meter.member_progress(2, Some(3), at_second(s)).is_stalled()), [false, true]);
     }
 
     #[test]
     fn slow_disks_and_large_writes_extend_the_limit_within_bounds() {
         let meter = ProgressMeter::default();
-        assert_eq!([0, 2, 600].map(|s| meter.limit(SECOND * s).as_millis()), [2_500, 6_500, 7_500]);
-        meter.sample(
-            at(1),
-            Sample { committed: 1, applied: 1, has_uncommitted: true, is_unconfirmed_leader: false },
+        assert_eq!([0, 2, 600].map(|s| meter.stall_threshold(SECOND * s).as_millis()), [2_500, 6_500, 7_500]);
+        meter.record_positions(
+            at_second(1),
+            LogPositions { commit_index: 1, applied_index: 1, has_uncommitted: true, is_unconfirmed_leader: false },
             SECOND * 600,
         );
-        assert_eq!(meter.limit(Duration::ZERO), SECOND * 5);
+        assert_eq!(meter.stall_threshold(Duration::ZERO), SECOND * 5);
     }
 
     #[test]
@@ -284,11 +301,11 @@ mod tests {
         // The time for which the other member waits as well, and the wait of this node from which on the other one is faster.
         for (shared_s, faster_from_s) in [(0, 1), (3, 12), (100, 130)] {
             let meter = ProgressMeter::default();
-            meter.record(2, report(0, 500));
-            sampled(&meter, 0, [6, 5], false);
+            meter.record_report(2, report(0, 500));
+            wait_after_sample(&meter, 0, [6, 5], false);
             let is_faster = |s: &u32| {
-                meter.record(2, report(*s, if *s <= shared_s { *s } else { 0 }));
-                meter.members(at(*s))[&2].is_faster(meter.waited(at(*s)))
+                meter.record_report(2, report(*s, if *s <= shared_s { *s } else { 0 }));
+                meter.member_reports(at_second(*s))[&2].is_faster(meter.oldest_entry_wait(at_second(*s)))
             };
             assert_eq!((1..200).find(is_faster), Some(faster_from_s));
         }
@@ -297,13 +314,16 @@ mod tests {
     #[test]
     fn the_leader_judges_a_member_by_its_log_and_by_its_report() {
         let meter = ProgressMeter::default();
-        sampled(&meter, 1, [5, 5], false);
-        sampled(&meter, 2, [6, 6], false);
+        wait_after_sample(&meter, 1, [5, 5], false);
+        wait_after_sample(&meter, 2, [6, 6], false);
         assert_eq!(
-            [Some(5), Some(6), None].map(|matched| meter.of_member(2, matched, at(9)).is_stalled()),
+            [Some(5), Some(6), None].map(|matched| meter.member_progress(2, matched, at_second(9)).is_stalled()),
             [true, false, false]
         );
-        meter.record(2, report(9, 7));
-        assert!(meter.of_member(2, Some(6), at(9)).is_stalled(), "it stores entries, but does not apply them");
+        meter.record_report(2, report(9, 7));
+        assert!(
+            meter.member_progress(2, Some(6), at_second(9)).is_stalled(),
+            "it stores entries, but does not apply them"
+        );
     }
 }

@@ -34,26 +34,26 @@ pub struct Peer {
 
 /// This node's current knowledge of its leader.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Contact {
+pub struct LeaderContact {
     /// Whether a leader is known and, if it is this node, it is in contact with a quorum.
-    pub known_leader: bool,
+    pub is_leader_known: bool,
     /// Whether this node leads.
     pub is_leader: bool,
     /// The time since the leader was last heard; zero on the leader; `None` if it was never heard.
     pub since_heard: Option<Duration>,
     /// For how long the leader may have had a newer state than this node.
-    pub age: Duration,
+    pub staleness: Duration,
 }
 
-impl Contact {
+impl LeaderContact {
     /// Describes data of this age that does not come from the leader.
-    pub fn with_age(known_leader: bool, age: Duration) -> Contact {
-        Contact { known_leader, is_leader: false, since_heard: Some(age), age }
+    pub fn with_staleness(is_leader_known: bool, staleness: Duration) -> LeaderContact {
+        LeaderContact { is_leader_known, is_leader: false, since_heard: Some(staleness), staleness }
     }
 
     /// Whether the state is certainly not older than this. Before a leader was heard, its age depends on the dates of two hosts.
-    pub fn is_within(&self, age_max: Duration) -> bool {
-        self.since_heard.is_some() && self.age <= age_max
+    pub fn is_fresh_within(&self, age_max: Duration) -> bool {
+        self.since_heard.is_some() && self.staleness <= age_max
     }
 }
 
@@ -61,14 +61,14 @@ impl Contact {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
     pub peer: Peer,
-    pub voter: bool,
+    pub is_voter: bool,
     pub is_leader: bool,
     /// The number of entries behind the leader. Only the leader knows it.
-    pub lag: Option<u64>,
+    pub lag_entries: Option<u64>,
     /// The time since it last answered the leader. Only the leader knows it.
     pub last_contact: Option<Duration>,
     /// Whether its state differs from that of the others, so that it does not vote. Only the leader knows it.
-    pub fenced: bool,
+    pub is_fenced: bool,
     /// Only the leader knows it.
     pub progress: Option<Progress>,
 }
@@ -85,7 +85,7 @@ pub struct Status {
     pub commit_index: u64,
     pub applied_index: u64,
     pub snapshot_index: u64,
-    pub contact: Contact,
+    pub contact: LeaderContact,
     pub leader: Option<Peer>,
     pub members: Vec<MemberStatus>,
     /// The voters, a majority of which must agree. While the members change, there are two sets, and a majority of each must agree.
@@ -95,9 +95,9 @@ pub struct Status {
     /// The log index of the membership.
     pub membership_index: u64,
     /// The reason why this node accepts no writes, if there is one ("disk full: …").
-    pub read_only: Option<String>,
+    pub read_only_reason: Option<String>,
     /// The reason why this node answers no clients, if it is fenced because its state differs from that of the others.
-    pub fenced: Option<String>,
+    pub fence_reason: Option<String>,
 }
 
 /// Returns the UUID of a node, which Consul's clients expect. It is derived from the cluster id and the node id, and never changes.
@@ -120,9 +120,9 @@ impl Status {
         let who = match &self.leader {
             Some(_) if self.contact.is_leader => {
                 let responses =
-                    |m: &&MemberStatus| m.voter && m.last_contact.is_some_and(|age| age < SILENCE_THRESHOLD);
+                    |m: &&MemberStatus| m.is_voter && m.last_contact.is_some_and(|age| age < SILENCE_THRESHOLD);
                 let (voters, response) =
-                    (self.members.iter().filter(|m| m.voter).count(), self.members.iter().filter(responses).count());
+                    (self.members.iter().filter(|m| m.is_voter).count(), self.members.iter().filter(responses).count());
                 format!("leader, {response} of {voters} voters answer")
             }
             Some(leader) => format!("{role} of {}", leader.info.name),
@@ -137,8 +137,9 @@ impl Status {
             Some(member) => format!(", {} does not keep up", member.peer.info.name),
             None => String::new(),
         };
-        let read_only = self.read_only.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
-        let fenced = if self.fenced.is_some() { "; fenced: its state differs from that of the majority" } else { "" };
+        let read_only = self.read_only_reason.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
+        let fenced =
+            if self.fence_reason.is_some() { "; fenced: its state differs from that of the majority" } else { "" };
         format!("{who}, term {}{lag}{read_only}{fenced}", self.term)
     }
 }
@@ -158,11 +159,11 @@ impl Replica {
             let heard = now.heartbeat.as_ref().and_then(|h| h.get(id)).copied().flatten();
             MemberStatus {
                 peer: Peer { id: *id, info: info.clone() },
-                voter: membership.voter_ids().any(|voter| voter == *id),
+                is_voter: membership.voter_ids().any(|voter| voter == *id),
                 is_leader: leader.as_ref().is_some_and(|l| l.id == *id),
-                lag: if myself { Some(0) } else { matched.map(|m| last.saturating_sub(m.unwrap_or(0))) },
+                lag_entries: if myself { Some(0) } else { matched.map(|m| last.saturating_sub(m.unwrap_or(0))) },
                 last_contact: if myself { Some(Duration::ZERO) } else { heard.map(|at| at.elapsed()) },
-                fenced: leading && fenced.contains(id),
+                is_fenced: leading && fenced.contains(id),
                 progress: matched.map(|matched| self.progress_of(*id, matched)),
             }
         });
@@ -181,44 +182,50 @@ impl Replica {
             commit_index: index(now.local_committed),
             applied_index: index(now.last_applied),
             snapshot_index: index(now.snapshot),
-            contact: self.contact(),
+            contact: self.leader_contact(),
             leader,
             members,
-            read_only: self.space.read_only(),
-            fenced: self.fenced(),
+            read_only_reason: self.space.read_only_reason(),
+            fence_reason: self.fence_reason(),
         }
     }
 
     /// Returns all other members.
-    pub(in crate::raft) fn others(&self) -> Vec<Peer> {
+    pub(in crate::raft) fn other_members(&self) -> Vec<Peer> {
         let myself = self.identity.node_id;
         self.status().members.into_iter().map(|member| member.peer).filter(|peer| peer.id != myself).collect()
     }
 
     /// Returns the reasons why this node is not ready to serve, one sentence each. Empty means that it is ready.
-    pub(in crate::raft) fn not_ready(&self) -> Vec<String> {
+    pub(in crate::raft) fn not_ready_reasons(&self) -> Vec<String> {
         let status = self.status();
         let mut reasons = Vec::new();
         if self.tasks.stop.is_cancelled() {
             reasons.push("the node is stopping".to_owned());
         }
-        reasons.extend(self.participation.why_departed());
+        reasons.extend(self.participation.departure_reason());
         if !status.members.iter().any(|m| m.peer.id == status.node.id) {
             reasons.push("the node is not a member of the cluster yet".to_owned());
         }
-        if !status.contact.known_leader {
+        if !status.contact.is_leader_known {
             let heard = status.contact.since_heard;
             let since = heard.map_or_else(|| "since its start".to_owned(), |age| format!("for {} ms", millis(age)));
             reasons.push(format!("no cluster leader: no contact {since}"));
         }
         // If all servers wait alike, a load balancer has no better one as long as requests do not fail.
         let progress = self.progress();
-        let is_failing = self.meter().is_outpaced() || progress.waited >= self.settings.leader_wait;
-        reasons
-            .extend(progress.stall().filter(|_| is_failing).map(|stall| format!("the node does not keep up: {stall}")));
+        let is_failing = self.progress_meter().is_outpaced() || progress.oldest_entry_wait >= self.settings.leader_wait;
+        reasons.extend(
+            progress
+                .stall_description()
+                .filter(|_| is_failing)
+                .map(|stall| format!("the node does not keep up: {stall}")),
+        );
         // A full state is the same on every node, and keeps none of them from answering reads.
-        reasons.extend(self.space.disk_full().or_else(|| self.disk().stall().map(|stall| stall.to_string())));
-        reasons.extend(status.fenced.map(|why| format!("the node is fenced: {why}")));
+        reasons.extend(
+            self.space.disk_full_reason().or_else(|| self.disk_meter().stalled_write().map(|stall| stall.to_string())),
+        );
+        reasons.extend(status.fence_reason.map(|why| format!("the node is fenced: {why}")));
         reasons
     }
 }

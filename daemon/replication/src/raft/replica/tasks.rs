@@ -10,15 +10,20 @@ pub(in crate::raft) struct Tasks {
     tracker: TaskTracker,
     runtime: Handle,
     /// The runtime that answers clients.
-    requests: Handle,
+    client_runtime: Handle,
     /// Cancelled when the node stops.
     pub(in crate::raft) stop: CancellationToken,
 }
 
 impl Tasks {
-    /// Returns a value that runs tasks on the runtime of the caller, and those for clients on `requests`.
-    pub(in crate::raft) fn on_current_runtime(requests: Handle) -> Tasks {
-        Tasks { tracker: TaskTracker::new(), runtime: Handle::current(), requests, stop: CancellationToken::new() }
+    /// Returns a value that runs tasks on the runtime of the caller, and those for clients on `client_runtime`.
+    pub(in crate::raft) fn on_current_runtime(client_runtime: Handle) -> Tasks {
+        Tasks {
+            tracker: TaskTracker::new(),
+            runtime: Handle::current(),
+            client_runtime,
+            stop: CancellationToken::new(),
+        }
     }
 
     pub(in crate::raft) fn spawn<F>(&self, task: F) -> JoinHandle<F::Output>
@@ -31,7 +36,7 @@ impl Tasks {
 
     /// Runs a task that gathers the requests of clients. On their runtime it is woken without a change of thread.
     pub(in crate::raft) fn spawn_for_clients(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn_on(task, &self.requests);
+        self.tracker.spawn_on(task, &self.client_runtime);
     }
 
     /// Waits until every task has ended. `stop` must have been cancelled before.

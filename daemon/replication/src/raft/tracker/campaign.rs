@@ -14,17 +14,17 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// The maximum time to wait for the responses of all members before the first campaign.
-const GREET_ALL_TIMEOUT: Duration = Duration::from_millis(1_500);
+const ANNOUNCE_ALL_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The pause before a voter that did not answer is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Interval at which the node checks whether it has heard a leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Allows this node to campaign, unless it has to stop. `form`: it forms a cluster, which starts an election by itself.
-pub(super) async fn begin(replica: Arc<Replica>, announcer: Announcer, form: bool) {
-    let is_due = replica.tasks.stop.run_until_cancelled(until_due(&replica, &announcer)).await.is_some();
+pub(super) async fn allow_campaign_when_safe(replica: Arc<Replica>, announcer: Announcer, form: bool) {
+    let is_due = replica.tasks.stop.run_until_cancelled(until_campaign_is_safe(&replica, &announcer)).await.is_some();
     // Another task lets a node depart that was left behind, possibly a moment later.
-    if !is_due || replica.participation.has_departed() || replica.pool.is_left_behind() {
+    if !is_due || replica.participation.has_departed() || replica.pool.is_epoch_outdated() {
         return;
     }
     replica.participation.set_may_campaign();
@@ -39,25 +39,25 @@ pub(super) async fn begin(replica: Arc<Replica>, announcer: Announcer, form: boo
 
 /// Waits until a campaign is safe. A restarted voter has forgotten its promise not to campaign against a leader, so it waits one lease. The
 /// only voter of a cluster made no promise.
-async fn until_due(replica: &Replica, announcer: &Announcer) {
+async fn until_campaign_is_safe(replica: &Replica, announcer: &Announcer) {
     // The members are known when the raft core answers its first request. If it has failed, the node stops.
     drop(replica.raft.with_raft_state(|_| ()).await);
     // Another member may know of a recovery, or of another process with this node's identity.
-    let all_heard = timeout(GREET_ALL_TIMEOUT, announcer.greet_all_once());
+    let all_heard = timeout(ANNOUNCE_ALL_TIMEOUT, announcer.announce_to_all_once());
     if replica.is_only_voter() {
         return drop(all_heard.await);
     }
     let is_current = async {
         tokio::select! {
             () = until_leader_is_heard(replica) => {}
-            () = check_for_take_over(replica) => {}
+            () = check_for_newer_epoch(replica) => {}
         }
     };
     let (_all_heard, (), ()) = tokio::join!(all_heard, sleep(replica.settings.lease), is_current);
 }
 
 async fn until_leader_is_heard(replica: &Replica) {
-    while replica.leadership.since_heard().is_none() {
+    while replica.leadership.since_leader_heard().is_none() {
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -65,12 +65,12 @@ async fn until_leader_is_heard(replica: &Replica) {
 /// Asks every member as soon as this node could win an election. A member that has taken over refuses the connection, and this node stops.
 ///
 /// An earlier attempt proves nothing: after a power cut the network may be up later than this node, or its certificate may have expired.
-async fn check_for_take_over(replica: &Replica) {
+async fn check_for_newer_epoch(replica: &Replica) {
     until_majority_answers(replica).await;
-    let requested = replica.others().into_iter().map(|peer| async move {
+    let requested = replica.other_members().into_iter().map(|peer| async move {
         // The shared connection may still wait for an attempt that began before.
-        let info = NodeInfo { rpc: replica.pool.address_of(peer.id, &peer.info), ..peer.info };
-        drop(replica.pool.call_dedicated(peer.id, &info, probe_request(), GREET_ALL_TIMEOUT).await);
+        let info = NodeInfo { peer_address: replica.pool.address_of(peer.id, &peer.info), ..peer.info };
+        drop(replica.pool.call_on_new_connection(peer.id, &info, probe_request(), ANNOUNCE_ALL_TIMEOUT).await);
     });
     join_all(requested).await;
 }
@@ -82,7 +82,7 @@ async fn until_majority_answers(replica: &Replica) {
     if !votes(myself) {
         return;
     }
-    let voters = replica.others().into_iter().filter(|peer| votes(peer.id));
+    let voters = replica.other_members().into_iter().filter(|peer| votes(peer.id));
     let mut responses: FuturesUnordered<_> = voters.map(|peer| until_peer_responds(replica, peer)).collect();
     let mut heard = BTreeSet::from([myself]);
     while sets.iter().any(|set| set.intersection(&heard).count() < majority(set.len()))
@@ -94,7 +94,7 @@ async fn until_majority_answers(replica: &Replica) {
 
 /// Returns the id of the member when it has answered.
 async fn until_peer_responds(replica: &Replica, peer: Peer) -> u64 {
-    while replica.pool.call(peer.id, &peer.info, probe_request(), GREET_ALL_TIMEOUT).await.is_err() {
+    while replica.pool.call(peer.id, &peer.info, probe_request(), ANNOUNCE_ALL_TIMEOUT).await.is_err() {
         sleep(RETRY_DELAY).await;
     }
     peer.id

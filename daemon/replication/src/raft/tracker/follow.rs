@@ -1,7 +1,7 @@
 //! Follows the raft core: which node leads, the current term, and whether the core still runs.
 
 use super::super::proposer::Proposer;
-use super::super::replica::{Replica, Role, Sample, VoteWeight, role_of};
+use super::super::replica::{LogPositions, OwnVoterRole, Replica, Role, role_of};
 use super::pace;
 use crate::metrics::{Election, RoleMetric};
 use crate::peer::QuorumStatus;
@@ -71,7 +71,9 @@ impl CoreObserver {
             if seen.membership != Some(*now.membership_config.log_id()) {
                 // This happens at once, so that a member that moved is reachable at its new address.
                 seen.membership = Some(*now.membership_config.log_id());
-                self.replica.pool.retain(now.membership_config.membership().nodes().map(|(id, info)| (*id, info)));
+                self.replica
+                    .pool
+                    .update_members(now.membership_config.membership().nodes().map(|(id, info)| (*id, info)));
             }
             let pause = if reported { REREAD_DELAY } else { self.poll_delay(now.state) };
             reported = tokio::select! {
@@ -87,19 +89,27 @@ impl CoreObserver {
     }
 
     fn measure_progress(&self, now: &RaftMetrics<TypeConfig>) {
-        let committed = now.local_committed.map_or(0, |id| id.index);
-        let has_writes = now.last_log_index.unwrap_or(0) > committed || self.proposer.has_backlog();
-        let applied = self.replica.watches().applied().get();
+        let commit_index = now.local_committed.map_or(0, |id| id.index);
+        let has_writes = now.last_log_index.unwrap_or(0) > commit_index || self.proposer.has_backlog();
+        let applied_index = self.replica.watches().applied_index().get();
         let is_unconfirmed_leader = now.state == ServerState::Leader
             && now.last_quorum_acked.is_none()
-            && VoteWeight::of(now) != VoteWeight::Only;
-        let sample =
-            Sample { committed, applied, has_uncommitted: has_writes && self.replica.leads(), is_unconfirmed_leader };
+            && OwnVoterRole::from_metrics(now) != OwnVoterRole::OnlyVoter;
+        let sample = LogPositions {
+            commit_index,
+            applied_index,
+            has_uncommitted: has_writes && self.replica.claims_leadership(),
+            is_unconfirmed_leader,
+        };
         if now.state != ServerState::Leader || is_unconfirmed_leader {
-            self.replica.meter().record_following(self.replica.clock.now());
+            self.replica.progress_meter().record_following(self.replica.clock.now());
         }
-        let bytes = u32::try_from(self.proposer.in_flight()).unwrap_or(u32::MAX);
-        self.replica.meter().sample(self.replica.clock.now(), sample, TRANSFER_TIME_PER_BYTE * bytes);
+        let bytes = u32::try_from(self.proposer.in_flight_bytes()).unwrap_or(u32::MAX);
+        self.replica.progress_meter().record_positions(
+            self.replica.clock.now(),
+            sample,
+            TRANSFER_TIME_PER_BYTE * bytes,
+        );
         pace::update_outpaced(&self.replica);
     }
 
@@ -107,8 +117,11 @@ impl CoreObserver {
     /// for an election, and none begins while the leader is heard.
     fn needs_timer(&self, state: ServerState) -> bool {
         let follows = matches!(state, ServerState::Follower | ServerState::Learner);
-        let is_led =
-            self.replica.leadership.since_heard().is_some_and(|silence| silence < self.replica.settings.lease / 2);
+        let is_led = self
+            .replica
+            .leadership
+            .since_leader_heard()
+            .is_some_and(|silence| silence < self.replica.settings.lease / 2);
         !(follows && is_led)
     }
 
@@ -144,27 +157,27 @@ impl CoreObserver {
                 "leadership changed"
             );
             raft.set_role(role_metric(now.state));
-            self.replica.leadership.changed();
+            self.replica.leadership.notify_changed();
         }
         if leader_changed {
             raft.leader_changes.inc();
         }
-        if let Some(outcome) = election(seen, now) {
-            raft.election(outcome);
+        if let Some(outcome) = election_outcome(seen, now) {
+            raft.count_election(outcome);
         }
         let became_leader = now.state == ServerState::Leader && !self.replica.leadership.is_confirmed(now.current_term);
         if became_leader && (seen.state != Some(ServerState::Leader) || seen.term != now.current_term) {
             let (this, term) = (self.clone(), now.current_term);
-            self.replica.tasks.spawn(async move { this.confirm(term).await });
+            self.replica.tasks.spawn(async move { this.confirm_term(term).await });
         }
         if seen.state == Some(ServerState::Leader) && now.state != ServerState::Leader {
-            raft.clear_peers();
+            raft.clear_peer_progress();
         }
         (seen.leader, seen.term, seen.state) = (now.current_leader, now.current_term, Some(now.state));
     }
 
     /// Confirms the term of a new leader. It answers by its lease only when it has applied everything that was acknowledged before.
-    async fn confirm(self, term: u64) {
+    async fn confirm_term(self, term: u64) {
         let still = || {
             let metrics = self.replica.raft.metrics();
             let now = metrics.borrow_watched();
@@ -175,7 +188,7 @@ impl CoreObserver {
             if self.replica.leadership.sends_heartbeats()
                 && self.replica.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok()
             {
-                self.replica.leadership.confirm(term);
+                self.replica.leadership.confirm_term(term);
                 return;
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -184,7 +197,7 @@ impl CoreObserver {
 }
 
 /// Returns how a candidacy ended, if one did. A candidate that campaigns again in a later term has lost the previous election.
-fn election(before: &LastObserved, now: &RaftMetrics<TypeConfig>) -> Option<Election> {
+fn election_outcome(before: &LastObserved, now: &RaftMetrics<TypeConfig>) -> Option<Election> {
     let stood = before.state == Some(ServerState::Candidate);
     if now.state == ServerState::Leader {
         let new = before.state != Some(ServerState::Leader) || before.term != now.current_term;

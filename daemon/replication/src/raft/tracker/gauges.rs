@@ -1,7 +1,7 @@
 //! The metrics of consensus.
 
 use super::super::proposer::Proposer;
-use super::super::replica::{LogEnds, Replica};
+use super::super::replica::{LogEndHistory, Replica};
 use crate::metrics::PeerProgress;
 use crate::raft_types::{LogId, TypeConfig};
 use crate::storage::StorageUsage;
@@ -21,7 +21,7 @@ const PAGE_BYTES: u64 = 4096;
 pub(in crate::raft) struct Gauges {
     pub(in crate::raft) replica: Arc<Replica>,
     pub(in crate::raft) proposer: Proposer,
-    pub(in crate::raft) log_ends: Arc<Mutex<LogEnds>>,
+    pub(in crate::raft) log_ends: Arc<Mutex<LogEndHistory>>,
 }
 
 impl Gauges {
@@ -31,23 +31,23 @@ impl Gauges {
             log: self.replica.storage.log.file_use(),
             state: self.replica.state().file_use().unwrap_or_default(),
             state_bytes_max: self.replica.state().bytes_max(),
-            is_log_waiting: self.replica.storage.log.waits_for_space(),
-            is_state_waiting: self.replica.state().waits_for_space(),
+            log_waits_for_space: self.replica.storage.log.waits_for_space(),
+            state_waits_for_space: self.replica.state().waits_for_space(),
         }
     }
 
     /// Updates the gauges before a scrape: values of this node are current, values of peers at most half a second old.
     pub(in crate::raft) fn update(&self) {
         let now = self.replica.raft.metrics().borrow_watched().clone();
-        self.set(&now);
+        self.set_from_raft_metrics(&now);
         let now_ms = self.replica.clock.wall().as_millis();
         if let Ok(tokens) = self.replica.state().view().and_then(|view| view.join_tokens()) {
             let open = tokens.iter().filter(|token| !token.is_unusable(now_ms)).count();
-            self.replica.metrics.membership.join_tokens.set(to_u64(open));
+            self.replica.metrics.membership.valid_join_tokens.set(to_u64(open));
         }
     }
 
-    pub(super) fn set(&self, now: &RaftMetrics<TypeConfig>) {
+    pub(super) fn set_from_raft_metrics(&self, now: &RaftMetrics<TypeConfig>) {
         let (raft, storage) = (&self.replica.metrics.raft, &self.replica.metrics.storage);
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let membership = now.membership_config.membership();
@@ -59,19 +59,19 @@ impl Gauges {
         raft.applied_index.set(index(now.last_applied));
         raft.snapshot_index.set(index(now.snapshot));
         raft.state_digest_index.set(self.replica.state().newest_digest().map_or(0, |taken| taken.index.get()));
-        raft.fsm_pending.set(index(now.local_committed).saturating_sub(index(now.last_applied)));
-        raft.progress_wait_seconds.set(self.replica.progress().waited.as_secs_f64());
-        raft.inflight_bytes.set(to_u64(self.proposer.in_flight()));
-        raft.has_quorum.set(u64::from(self.replica.contact().known_leader));
-        raft.is_leader.set(u64::from(self.replica.contact().is_leader));
+        raft.unapplied_entries.set(index(now.local_committed).saturating_sub(index(now.last_applied)));
+        raft.progress_wait_seconds.set(self.replica.progress().oldest_entry_wait.as_secs_f64());
+        raft.inflight_bytes.set(to_u64(self.proposer.in_flight_bytes()));
+        raft.has_quorum.set(u64::from(self.replica.leader_contact().is_leader_known));
+        raft.is_leader.set(u64::from(self.replica.leader_contact().is_leader));
         let files = self.file_usage();
         storage.log_size_bytes.set(files.log.used_bytes);
         storage.log_free_pages.set(files.log.free_bytes / PAGE_BYTES);
         storage.state_free_pages.set(files.state.free_bytes / PAGE_BYTES);
-        storage.readers.set(self.replica.state().readers());
-        self.replica.metrics.membership.supported_version.set(u64::from(VERSION_MAX));
+        storage.peak_readers.set(self.replica.state().peak_readers());
+        self.replica.metrics.membership.supported_version_max.set(u64::from(VERSION_MAX));
         if let Ok(version) = self.replica.cluster_version() {
-            self.replica.metrics.membership.version.set(u64::from(version));
+            self.replica.metrics.membership.cluster_version.set(u64::from(version));
         }
         storage.map_used_bytes.set(files.state.used_bytes);
         storage.map_bytes.set(files.state_bytes_max);
@@ -97,11 +97,11 @@ impl Gauges {
         self.replica.metrics.raft.log_oldest_age_seconds.set(since(purged).as_secs_f64());
         let members = self.replica.status().members.into_iter();
         let progress = members.map(|member| PeerProgress {
-            peer: member.peer.id,
-            lag: member.lag,
-            lag_time: member.lag.map(|lag| since(end.saturating_sub(lag))),
+            node_id: member.peer.id,
+            lag_entries: member.lag_entries,
+            lag_time: member.lag_entries.map(|lag| since(end.saturating_sub(lag))),
             last_contact: member.last_contact,
         });
-        self.replica.metrics.raft.set_peers(&progress.collect::<Vec<_>>());
+        self.replica.metrics.raft.set_peer_progress(&progress.collect::<Vec<_>>());
     }
 }

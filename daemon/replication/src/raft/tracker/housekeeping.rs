@@ -5,7 +5,7 @@ use super::gauges::Gauges;
 use crate::peer::QuorumStatus;
 use crate::raft_types::TypeConfig;
 use crate::storage::StorageUsage;
-use konsul_state::VERSION_OF_CUT_OFF;
+use konsul_state::VERSION_OF_QUORUM_LOSS_FLAG;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::Arc;
@@ -13,13 +13,13 @@ use std::time::Duration;
 
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(500);
 /// Housekeeping rounds between two flushes of the state.
-const ROUNDS_PER_SYNC: u64 = 120;
+const TICKS_PER_STATE_SYNC: u64 = 120;
 /// Housekeeping rounds between two comparisons of the state with the memory.
-const ROUNDS_PER_MEMORY_CHECK: u64 = 10;
+const TICKS_PER_MEMORY_CHECK: u64 = 10;
 /// A node whose disk is short of space builds a snapshot after this much log.
-const LOW_SPACE_LOG_BYTES: u64 = 1 << 20;
+const LOW_SPACE_SNAPSHOT_AFTER_BYTES: u64 = 1 << 20;
 /// Such a node also keeps this much log for a slow follower, because a snapshot would reach it later than these entries.
-const LOW_SPACE_KEEP_BYTES: u64 = 16 << 20;
+const LOW_SPACE_LOG_RETAIN_BYTES: u64 = 16 << 20;
 
 /// One task that wakes twice a second.
 pub(super) struct Housekeeper {
@@ -40,7 +40,10 @@ impl Housekeeper {
             rounds += 1;
             // A leader counts as cut off only after two rounds, because a new leader is not acknowledged yet in the first one.
             let misses = self.replica.leads_without_quorum();
-            if misses && missed && self.replica.cluster_version().is_ok_and(|version| version >= VERSION_OF_CUT_OFF) {
+            if misses
+                && missed
+                && self.replica.cluster_version().is_ok_and(|version| version >= VERSION_OF_QUORUM_LOSS_FLAG)
+            {
                 self.replica.pool.set_quorum_status(QuorumStatus::CutOff);
             }
             missed = misses;
@@ -49,21 +52,21 @@ impl Housekeeper {
                 tracing::error!(%error, "cannot read how much space is left");
             }
             let now = self.replica.raft.metrics().borrow_watched().clone();
-            self.gauges.set(&now);
+            self.gauges.set_from_raft_metrics(&now);
             self.gauges.set_peers(&now);
             let members = now.membership_config.membership();
-            self.replica.pool.retain(members.nodes().map(|(id, info)| (*id, info)));
+            self.replica.pool.update_members(members.nodes().map(|(id, info)| (*id, info)));
             self.snapshot_if_due(&now, &files).await;
             self.purge_if_due(&now, &files).await;
-            if rounds.is_multiple_of(ROUNDS_PER_MEMORY_CHECK) {
+            if rounds.is_multiple_of(TICKS_PER_MEMORY_CHECK) {
                 self.replica.state().adapt_read_ahead();
             }
             // The state is synced once a minute, outside the apply thread, so that a bad disk is detected before it matters. It is also
             // synced soon after the start, because the kernel reports a failed write of an earlier process to the first flush.
-            if rounds % ROUNDS_PER_SYNC == 1 {
+            if rounds % TICKS_PER_STATE_SYNC == 1 {
                 self.sync_state().await;
             }
-            if let Some(why) = self.replica.state().distrusted() {
+            if let Some(why) = self.replica.state().distrust_reason() {
                 let why = format!("the state may be damaged: {why}; it is rebuilt at the next start");
                 self.replica.participation.fail(why);
                 return;
@@ -90,15 +93,15 @@ impl Housekeeper {
         let keys = self.replica.state().view().and_then(|view| view.key_count()).unwrap_or(0);
         // Writing a large state costs more than replaying a longer log.
         let entries_due = self.replica.settings.snapshot_entries.max(keys / 4);
-        let is_short = self.replica.space.is_short();
+        let is_short = self.replica.space.is_short_of_space();
         let bytes_due = if is_short {
-            LOW_SPACE_LOG_BYTES
+            LOW_SPACE_SNAPSHOT_AFTER_BYTES
         } else {
             self.replica.settings.keep_bytes.max(files.state.used_bytes / 4)
         };
         // After many keys were deleted, a new snapshot frees the space of the previous one.
         let newest_bytes = self.replica.state().newest_snapshot().map_or(0, |newest| newest.file.len);
-        let is_outgrown = is_short && newest_bytes > files.state.used_bytes + LOW_SPACE_LOG_BYTES;
+        let is_outgrown = is_short && newest_bytes > files.state.used_bytes + LOW_SPACE_SNAPSHOT_AFTER_BYTES;
         let is_due = is_outgrown
             || applied.saturating_sub(covered) >= entries_due
             || self.replica.storage.log.bytes_after(covered) >= bytes_due;
@@ -120,9 +123,9 @@ impl Housekeeper {
         let covered = now.snapshot.map_or(0, |id| id.index);
         // Restoring a large state takes long, and afterwards the follower needs the log of that time.
         let bytes_kept = self.replica.settings.keep_bytes.max(files.state.used_bytes);
-        let is_short = self.replica.space.is_short();
-        let bytes_waited_for = if is_short { LOW_SPACE_KEEP_BYTES.min(bytes_kept) } else { bytes_kept };
-        let waited_for = self.replica.storage.log.purge_index(bytes_waited_for).min(covered);
+        let is_short = self.replica.space.is_short_of_space();
+        let bytes_waited_for = if is_short { LOW_SPACE_LOG_RETAIN_BYTES.min(bytes_kept) } else { bytes_kept };
+        let waited_for = self.replica.storage.log.purge_index_to_fit(bytes_waited_for).min(covered);
         let by_entries = covered.saturating_sub(self.replica.settings.keep_entries);
         let upto = if is_short { covered } else { by_entries.max(waited_for) };
         let purged = now.purged.map_or(0, |id| id.index);
@@ -131,7 +134,7 @@ impl Housekeeper {
         {
             tracing::warn!(%error, "the log was not purged");
         }
-        self.replica.pool.set_purge_floor(waited_for);
-        self.replica.pool.disks().set_purged(purged.max(waited_for));
+        self.replica.pool.set_pending_purge_index(waited_for);
+        self.replica.pool.disk_states().set_purged_index(purged.max(waited_for));
     }
 }

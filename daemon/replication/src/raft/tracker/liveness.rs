@@ -1,7 +1,7 @@
 //! Checks whether the raft core still answers, for the service manager.
 
 use super::super::replica::Replica;
-use crate::systemd::{Pulse, WatchedThread};
+use crate::systemd::{ProgressCounters, WatchedThread};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
@@ -13,8 +13,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(in crate::raft) struct CoreLiveness {
     replica: Arc<Replica>,
-    pulse: Arc<Pulse>,
-    poked: Arc<Notify>,
+    progress: Arc<ProgressCounters>,
+    probe_requested: Arc<Notify>,
     /// Held while a request to the core is open.
     probe_lock: Arc<Mutex<()>>,
 }
@@ -22,27 +22,27 @@ pub(in crate::raft) struct CoreLiveness {
 impl CoreLiveness {
     /// Starts the task that answers the supervisor until the node stops.
     pub(in crate::raft) fn start(replica: &Arc<Replica>) -> CoreLiveness {
-        let (replica, pulse) = (Arc::clone(replica), Pulse::new("raft-core"));
-        let this = CoreLiveness { replica, pulse, poked: Arc::default(), probe_lock: Arc::default() };
+        let (replica, progress) = (Arc::clone(replica), ProgressCounters::new("raft-core"));
+        let this = CoreLiveness { replica, progress, probe_requested: Arc::default(), probe_lock: Arc::default() };
         let beating = this.clone();
         this.replica.tasks.spawn(async move { beating.serve_probes().await });
         this
     }
 
     /// Returns a handle with which the supervisor checks that the raft core makes progress.
-    pub(in crate::raft) fn watched(&self) -> WatchedThread {
-        let (pulse, poked) = (Arc::clone(&self.pulse), Arc::clone(&self.poked));
-        let requested = Arc::clone(&pulse);
+    pub(in crate::raft) fn watched_thread(&self) -> WatchedThread {
+        let (progress, poked) = (Arc::clone(&self.progress), Arc::clone(&self.probe_requested));
+        let requested = Arc::clone(&progress);
         let poke = move || {
             requested.count_request();
             poked.notify_one();
         };
-        WatchedThread { pulse, poke: Box::new(poke) }
+        WatchedThread { progress, send_probe: Box::new(poke) }
     }
 
     /// Waits until no request to the core is open. openraft reports an error if the core leaves a request without a response, and a clean
     /// stop must not log errors.
-    pub(in crate::raft) async fn until_idle(&self) {
+    pub(in crate::raft) async fn until_no_probe_open(&self) {
         drop(self.probe_lock.lock().await);
     }
 
@@ -51,7 +51,7 @@ impl CoreLiveness {
         loop {
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => break,
-                () = self.poked.notified() => {}
+                () = self.probe_requested.notified() => {}
             }
             let _request = self.probe_lock.lock().await;
             if self.replica.tasks.stop.is_cancelled() {
@@ -61,9 +61,9 @@ impl CoreLiveness {
             if !self.probe().await {
                 break;
             }
-            self.pulse.done(1);
+            self.progress.count_completed(1);
         }
-        self.pulse.retire();
+        self.progress.mark_exited();
     }
 
     /// Waits until the core answers. Returns `false` if it has ended. A core that waits for the log does not hang while the log waits for
@@ -77,7 +77,7 @@ impl CoreLiveness {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
             if self.replica.storage.log.waits_for_space() {
-                self.pulse.record_retry();
+                self.progress.record_retry();
             }
         }
     }

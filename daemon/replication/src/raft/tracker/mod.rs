@@ -19,14 +19,14 @@ use std::sync::Arc;
 /// Starts the tasks. `form` means that this node is the first of a new cluster.
 pub(super) fn start(replica: &Arc<Replica>, announcer: &Announcer, gauges: &Gauges, form: bool) {
     let (left_behind, in_touch) = (announcer.clone(), announcer.clone());
-    replica.tasks.spawn(async move { left_behind.depart_when_left_behind().await });
+    replica.tasks.spawn(async move { left_behind.depart_on_outdated_epoch().await });
     let follower = CoreObserver { replica: Arc::clone(replica), proposer: gauges.proposer.clone() };
     replica.tasks.spawn(async move { follower.run().await });
     let (candidate, announcer) = (Arc::clone(replica), announcer.clone());
-    replica.tasks.spawn(async move { campaign::begin(candidate, announcer, form).await });
+    replica.tasks.spawn(async move { campaign::allow_campaign_when_safe(candidate, announcer, form).await });
     let housekeeper = Housekeeper { replica: Arc::clone(replica), gauges: gauges.clone() };
     replica.tasks.spawn(async move { housekeeper.run().await });
-    replica.tasks.spawn(pace::collect(Arc::clone(replica)));
+    replica.tasks.spawn(pace::collect_progress_reports(Arc::clone(replica)));
     replica.tasks.spawn(super::snapshot::verify_periodically(Arc::clone(replica)));
     replica.tasks.spawn(async move { in_touch.run().await });
 }

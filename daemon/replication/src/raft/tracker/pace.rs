@@ -2,8 +2,8 @@
 //! one of its entries waits.
 
 use super::super::messages::{MemberReport, PeerResponse as _, PeerResult, Request};
-use super::super::replica::{MemberProgress, Peer, Replica, UNREPORTED};
-use crate::peer::Probe;
+use super::super::replica::{MemberProgress, Peer, Replica, UNREPORTED_PROGRESS};
+use crate::peer::HealthProbeLink;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,15 +14,16 @@ use tokio::time::MissedTickBehavior;
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Collects the reports of the other members until the node stops.
-pub(super) async fn collect(replica: Arc<Replica>) {
-    let mut probes: BTreeMap<u64, Probe> = BTreeMap::new();
+pub(super) async fn collect_progress_reports(replica: Arc<Replica>) {
+    let mut probes: BTreeMap<u64, HealthProbeLink> = BTreeMap::new();
     let mut tick = tokio::time::interval(PROBE_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let rounds = async {
         loop {
             tick.tick().await;
-            let is_needed = replica.leads() || replica.meter().waited(replica.clock.now()) >= PROBE_INTERVAL;
-            let requested = if is_needed { replica.others() } else { Vec::new() };
+            let is_needed = replica.claims_leadership()
+                || replica.progress_meter().oldest_entry_wait(replica.clock.now()) >= PROBE_INTERVAL;
+            let requested = if is_needed { replica.other_members() } else { Vec::new() };
             let requested = requested
                 .into_iter()
                 .map(|peer| fetch_report(&replica, probes.remove(&peer.id).unwrap_or_default(), peer));
@@ -33,18 +34,18 @@ pub(super) async fn collect(replica: Arc<Replica>) {
 }
 
 /// Records the report of one member. If there is none, its last one expires. Returns the connection for the next round.
-async fn fetch_report(replica: &Replica, mut probe: Probe, peer: Peer) -> (u64, Probe) {
+async fn fetch_report(replica: &Replica, mut probe: HealthProbeLink, peer: Peer) -> (u64, HealthProbeLink) {
     let response =
         probe.call(&replica.pool, (peer.id, &peer.info), &Request::MemberReport.encode(), PROBE_INTERVAL).await;
     if let Some(Ok(Ok(examined))) = response.map(|response| PeerResult::<MemberReport>::decode(&response))
-        && let MemberReport { progress, speed: Some(speed), has_space: Some(has_space), fence, .. } = examined
+        && let MemberReport { progress, disk_speed: Some(speed), has_space: Some(has_space), fence, .. } = examined
         && !fence.is_fenced()
     {
         // Version 0.4.0 reports only its disk.
-        let progress = progress.unwrap_or(UNREPORTED);
-        let longest_wait = progress.waited.max(speed.slowest_now);
-        let report = MemberProgress { progress, has_space, longest_wait, received: replica.clock.now() };
-        replica.meter().record(peer.id, report);
+        let progress = progress.unwrap_or(UNREPORTED_PROGRESS);
+        let longest_wait = progress.oldest_entry_wait.max(speed.slowest_write_last_2s);
+        let report = MemberProgress { progress, has_space, longest_wait, received_at: replica.clock.now() };
+        replica.progress_meter().record_report(peer.id, report);
     }
     (peer.id, probe)
 }
@@ -52,14 +53,15 @@ async fn fetch_report(replica: &Replica, mut probe: Probe, peer: Peer) -> (u64, 
 /// Decides whether the agents of this node are better served by another one.
 pub(super) fn update_outpaced(replica: &Replica) {
     let now = replica.clock.now();
-    let waited = replica.meter().apply_wait(now);
-    let is_outpaced = waited >= replica.progress().limit && {
-        let members = replica.meter().members(now);
+    let waited = replica.progress_meter().apply_wait(now);
+    let is_outpaced = waited >= replica.progress().stall_threshold && {
+        let members = replica.progress_meter().member_reports(now);
         // Whatever keeps entries away may keep reports away, too. Then it suffices that a leader has committed the entries.
-        let is_left_out = members.is_empty() && !replica.leads() && replica.contact().known_leader;
+        let is_left_out =
+            members.is_empty() && !replica.claims_leadership() && replica.leader_contact().is_leader_known;
         is_left_out || members.values().any(|member| member.is_faster(waited))
     };
-    if !replica.meter().set_outpaced(is_outpaced) {
+    if !replica.progress_meter().set_outpaced(is_outpaced) {
         return;
     }
     if is_outpaced {

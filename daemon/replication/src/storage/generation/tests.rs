@@ -4,8 +4,8 @@ use super::*;
 
 #[test]
 fn a_reused_mount_id_proves_nothing() {
-    let here = Mount { disk: "boot dev 8:1".to_owned(), mount: Some(7) };
-    let old_kernel = Mount { mount: None, ..here.clone() };
+    let here = MountIdentity { boot_and_device: "boot dev 8:1".to_owned(), unique_mount_id: Some(7) };
+    let old_kernel = MountIdentity { unique_mount_id: None, ..here.clone() };
     let table = [
         (&here, "boot dev 8:1 mount 7", false, true),
         (&here, "boot dev 8:1 mount 6", false, false),
@@ -18,13 +18,17 @@ fn a_reused_mount_id_proves_nothing() {
         (&here, "", true, false),
     ];
     for (place, written, witnessed, same) in table {
-        assert_eq!(place.is_same(written, witnessed), same, "{written:?} at {place:?}, witnessed: {witnessed}");
+        assert_eq!(
+            place.is_uninterrupted_since(written, witnessed),
+            same,
+            "{written:?} at {place:?}, witnessed: {witnessed}"
+        );
     }
 }
 
-fn generations(dir: &Path) -> Generations {
-    let options = EnvOptions { map_bytes_max: 1 << 26, readers_max: 4, durable: false };
-    Generations::new(dir.to_owned(), options).unwrap()
+fn generations(dir: &Path) -> GenerationManager {
+    let options = EnvOptions { map_bytes_max: 1 << 26, readers_max: 4, syncs_each_commit: false };
+    GenerationManager::new(dir.to_owned(), options).unwrap()
 }
 
 #[test]
@@ -32,7 +36,7 @@ fn after_a_failed_flush_a_clean_stop_does_not_bring_trust_back() {
     let dir = tempfile::tempdir().unwrap();
     let before = generations(dir.path());
     let generation = before.create_empty(None).unwrap();
-    let generation = before.adopt(generation).unwrap();
+    let generation = before.sync_and_activate(generation).unwrap();
     before.distrust("a flush failed");
     before.close(&generation).unwrap();
     drop(generation);
@@ -43,12 +47,15 @@ fn after_a_failed_flush_a_clean_stop_does_not_bring_trust_back() {
 fn a_copy_of_a_state_in_use_is_not_trusted() {
     let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let before = generations(dir.path());
-    let generation = before.adopt(before.create_empty(None).unwrap()).unwrap();
+    let generation = before.sync_and_activate(before.create_empty(None).unwrap()).unwrap();
     fs::create_dir(copy.path().join("gen-1")).unwrap();
     for name in [TRUST_FILE, "gen-1/data.mdb"] {
         fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
     }
-    assert_eq!(generations(copy.path()).open(&StorageMetrics::default()).unwrap().err(), Some(DistrustReason::Unclean));
+    assert_eq!(
+        generations(copy.path()).open(&StorageMetrics::default()).unwrap().err(),
+        Some(DistrustReason::UncleanShutdown)
+    );
     // After a crash of the process, the state itself is used.
     drop(generation);
     generations(dir.path()).open(&StorageMetrics::default()).unwrap().unwrap();
@@ -58,7 +65,7 @@ fn a_copy_of_a_state_in_use_is_not_trusted() {
 fn a_file_with_space_behind_its_last_page_is_shortened() {
     let dir = tempfile::tempdir().unwrap();
     let before = generations(dir.path());
-    let generation = before.adopt(before.create_empty(None).unwrap()).unwrap();
+    let generation = before.sync_and_activate(before.create_empty(None).unwrap()).unwrap();
     let path = data_file(&generation.path);
     drop(generation);
     let bytes = fs::metadata(&path).unwrap().len();
@@ -72,9 +79,9 @@ fn a_file_with_space_behind_its_last_page_is_shortened() {
 fn a_state_that_a_version_without_checksums_has_written_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let before = generations(dir.path());
-    let generation = before.adopt(before.create_empty(None).unwrap()).unwrap();
+    let generation = before.sync_and_activate(before.create_empty(None).unwrap()).unwrap();
     let mut batch = generation.store().batch().unwrap();
-    batch.set_position(konsul_state::Index::new(1), b"first position", None).unwrap();
+    batch.set_raft_position(konsul_state::Index::new(1), b"first position", None).unwrap();
     batch.commit().unwrap();
     let path = data_file(&generation.path);
     drop(generation);
@@ -88,7 +95,7 @@ fn a_state_that_a_version_without_checksums_has_written_is_kept() {
     for _ in 0..2 {
         let generation = generations(dir.path()).open(&StorageMetrics::default()).unwrap().unwrap();
         let view = generation.store().view().unwrap();
-        assert_eq!(view.position().unwrap().unwrap().0, b"later position");
+        assert_eq!(view.raft_position().unwrap().unwrap().0, b"later position");
         view.verify().unwrap();
     }
 }
@@ -98,7 +105,7 @@ fn a_state_that_cannot_be_opened_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let before = generations(dir.path());
     let generation = before.create_empty(None).unwrap();
-    let generation = before.adopt(generation).unwrap();
+    let generation = before.sync_and_activate(generation).unwrap();
     before.close(&generation).unwrap();
     let file = generation.path.join("data.mdb");
     drop(generation);
@@ -108,18 +115,18 @@ fn a_state_that_cannot_be_opened_is_replaced() {
     let after = generations(dir.path());
     let found = after.open(&StorageMetrics::default()).unwrap().err();
     assert!(matches!(found, Some(DistrustReason::Damaged(_))), "{found:?}");
-    after.adopt(after.create_empty(None).unwrap()).unwrap();
+    after.sync_and_activate(after.create_empty(None).unwrap()).unwrap();
 }
 
 #[test]
 fn a_state_whose_trust_file_is_damaged_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let before = generations(dir.path());
-    before.close(&before.adopt(before.create_empty(None).unwrap()).unwrap()).unwrap();
+    before.close(&before.sync_and_activate(before.create_empty(None).unwrap()).unwrap()).unwrap();
     fs::write(dir.path().join(TRUST_FILE), [0xff; 60]).unwrap();
     let after = generations(dir.path());
     let found = after.open(&StorageMetrics::default()).unwrap().err();
     assert!(matches!(found, Some(DistrustReason::Damaged(_))), "{found:?}");
-    after.adopt(after.create_empty(None).unwrap()).unwrap();
+    after.sync_and_activate(after.create_empty(None).unwrap()).unwrap();
     after.open(&StorageMetrics::default()).unwrap().unwrap();
 }

@@ -2,7 +2,7 @@
 
 use crate::metrics::StorageMetrics;
 use crate::raft_types::{Entry, LogId, Vote};
-use crate::systemd::Pulse;
+use crate::systemd::ProgressCounters;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -25,26 +25,26 @@ pub(super) enum Change {
 
 /// The state that the writer thread and other threads share, apart from the log.
 pub(super) struct WriterStatus {
-    pub(super) pulse: Arc<Pulse>,
+    pub(super) progress: Arc<ProgressCounters>,
     pub(super) metrics: StorageMetrics,
     /// Whether the log is being closed. Then a writer that waits for disk space gives up.
     is_closing: AtomicBool,
     /// Whether the writer waits for disk space.
-    is_waiting: AtomicBool,
+    waits_for_space: AtomicBool,
 }
 
 impl WriterStatus {
     pub(super) fn new(metrics: StorageMetrics) -> WriterStatus {
         WriterStatus {
-            pulse: Pulse::new("log-writer"),
+            progress: ProgressCounters::new("log-writer"),
             metrics,
             is_closing: AtomicBool::new(false),
-            is_waiting: AtomicBool::new(false),
+            waits_for_space: AtomicBool::new(false),
         }
     }
 
     /// Makes the writer return an error when the disk is full, instead of waiting.
-    pub(super) fn close(&self) {
+    pub(super) fn set_closing(&self) {
         self.is_closing.store(true, Ordering::Relaxed);
     }
 
@@ -53,11 +53,11 @@ impl WriterStatus {
     }
 
     /// Records whether the writer waits for disk space, which the node reports.
-    pub(super) fn set_waiting(&self, waits: bool) {
-        self.is_waiting.store(waits, Ordering::Relaxed);
+    pub(super) fn set_waits_for_space(&self, waits: bool) {
+        self.waits_for_space.store(waits, Ordering::Relaxed);
     }
 
-    pub(super) fn is_waiting(&self) -> bool {
-        self.is_waiting.load(Ordering::Relaxed)
+    pub(super) fn waits_for_space(&self) -> bool {
+        self.waits_for_space.load(Ordering::Relaxed)
     }
 }

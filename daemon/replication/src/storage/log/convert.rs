@@ -4,54 +4,54 @@
 
 use super::change::{Change, WriterStatus};
 use super::config::LogConfig;
-use super::lmdb::{self, DATA, LmdbReader};
+use super::lmdb::{self, DATA_FILE, LmdbReader};
 use super::summary::LogSummary;
 use super::{downgrade_guard, segments, tail};
 use crate::durable;
 use crate::metrics::StorageMetrics;
-use crate::storage::open_error::{OpenError, failed};
+use crate::storage::open_error::{OpenError, file_error};
 use std::io;
 use std::ops::ControlFlow;
 use std::path::Path;
 
 /// Bytes of the entries in one write.
-const STEP_BYTES: usize = 4 << 20;
+const COPY_BATCH_BYTES: usize = 4 << 20;
 
 /// Writes the note in place of the environment, if it is not there yet.
 pub(super) fn write_downgrade_guard(path: &Path) -> Result<(), OpenError> {
-    let file = path.join(DATA);
+    let file = path.join(DATA_FILE);
     if downgrade_guard::exists(&file) {
         return Ok(());
     }
     lmdb::remove(path)?;
-    durable::write(&file, downgrade_guard::NOTE.as_bytes())
-        .map_err(|error| failed("write", &file)(io::Error::other(error)))
+    durable::write(&file, downgrade_guard::GUARD_TEXT.as_bytes())
+        .map_err(|error| file_error("write", &file)(io::Error::other(error)))
 }
 
 /// Moves the LMDB log into segments. The disk needs space for both.
-pub(super) fn convert(config: &LogConfig, metrics: &StorageMetrics) -> Result<(), OpenError> {
+pub(super) fn convert_lmdb_to_segments(config: &LogConfig, metrics: &StorageMetrics) -> Result<(), OpenError> {
     let path = &config.path;
     let place = path.join("log.tmp");
     let found = lmdb::open(path, Some(metrics))?;
     let Some((reader, opened)) = found.filter(|(_, opened)| !opened.is_unused()) else { return lmdb::remove(path) };
     // An interrupted start may have left an incomplete copy.
-    remove(&place)?;
+    remove_copy(&place)?;
     let written = write_copy(&place, config, &reader, &opened, metrics);
     reader.close();
     if let Err(error) = written {
-        remove(&place)?;
-        let bytes = std::fs::metadata(path.join(DATA)).map_or(0, |file| file.len());
-        return Err(OpenError::Convert { path: path.clone(), bytes, source: Box::new(error) });
+        remove_copy(&place)?;
+        let needed_bytes = std::fs::metadata(path.join(DATA_FILE)).map_or(0, |file| file.len());
+        return Err(OpenError::ConvertLmdbLog { path: path.clone(), needed_bytes, source: Box::new(error) });
     }
-    durable::rename(&place, &segments::directory(path))
-        .map_err(|error| failed("rename", &place)(io::Error::other(error)))?;
+    durable::rename(&place, &segments::segments_dir(path))
+        .map_err(|error| file_error("rename", &place)(io::Error::other(error)))?;
     tracing::info!("the raft log was converted to segment files");
     Ok(())
 }
 
-fn remove(copy: &Path) -> Result<(), OpenError> {
+fn remove_copy(copy: &Path) -> Result<(), OpenError> {
     match std::fs::remove_dir_all(copy) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", copy)(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("remove", copy)(error)),
         Ok(()) | Err(_) => Ok(()),
     }
 }
@@ -66,15 +66,15 @@ fn write_copy(
     let mut log = segments::open(place, config.prealloc_bytes, None)?.log.without_preparer();
     let thread = WriterStatus::new(metrics.clone());
     // A full disk is an error here; the writer does not wait for space.
-    thread.close();
-    let mut write = |changes: &[Change]| log.write(changes, &thread).map_err(failed("write", place));
+    thread.set_closing();
+    let mut write = |changes: &[Change]| log.write(changes, &thread).map_err(file_error("write", place));
 
     let mut changes: Vec<Change> = opened.last_purged.into_iter().map(Change::Purge).collect();
     let (mut entries, mut bytes, mut written) = (Vec::new(), 0, Ok(()));
-    let read = from.read(opened.first(), u64::MAX, &mut |entry| {
+    let read = from.read(opened.first_index(), u64::MAX, &mut |entry| {
         bytes += tail::memory_bytes(&entry);
         entries.push(entry);
-        if bytes < STEP_BYTES {
+        if bytes < COPY_BATCH_BYTES {
             return ControlFlow::Continue(());
         }
         bytes = 0;
@@ -83,7 +83,7 @@ fn write_copy(
         changes.clear();
         if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
-    read.map_err(failed("read the log in", &config.path))?;
+    read.map_err(file_error("read the log in", &config.path))?;
     written?;
     changes.push(Change::Append(entries));
     changes.extend(opened.vote.map(Change::Vote));

@@ -5,16 +5,16 @@ use super::config::LogConfig;
 use super::convert;
 use super::downgrade_guard;
 use super::lmdb;
-use super::segments::{self, SegmentLog, SegmentReader, Segments};
+use super::segments::{self, OpenedSegments, SegmentLog, SegmentReader};
 use super::summary::LogSummary;
 use crate::metrics::StorageMetrics;
-use crate::storage::open_error::{OpenError, damaged};
+use crate::storage::open_error::{OpenError, damaged_log_error};
 use std::io;
 
 /// The writing side of the log.
 pub(super) enum DiskLog {
     /// The log was never written.
-    New(LogConfig),
+    NotCreated(LogConfig),
     Open(SegmentLog),
 }
 
@@ -24,28 +24,28 @@ pub(super) fn open(
     config: LogConfig,
     metrics: &StorageMetrics,
 ) -> Result<(DiskLog, Option<SegmentReader>, LogSummary), OpenError> {
-    let place = segments::directory(&config.path);
-    if let Some(note) = downgrade_guard::newer_version_note(&config.path.join(lmdb::DATA)) {
-        return Err(OpenError::Newer { path: config.path, note });
+    let place = segments::segments_dir(&config.path);
+    if let Some(writer_message) = downgrade_guard::newer_version_message(&config.path.join(lmdb::DATA_FILE)) {
+        return Err(OpenError::NewerVersion { path: config.path, writer_message });
     }
-    if downgrade_guard::exists(&config.path.join(lmdb::DATA)) && !segments::has_files(&config.path) {
-        return Err(damaged(&place, "its files are missing; if they were moved, restore them"));
+    if downgrade_guard::exists(&config.path.join(lmdb::DATA_FILE)) && !segments::has_files(&config.path) {
+        return Err(damaged_log_error(&place, "its files are missing; if they were moved, restore them"));
     }
     if !segments::exists(&config.path) && lmdb::exists(&config.path) {
-        convert::convert(&config, metrics)?;
+        convert::convert_lmdb_to_segments(&config, metrics)?;
     }
     if segments::exists(&config.path) {
-        let Segments { log, reader, opened } = segments::open(&place, config.prealloc_bytes, Some(metrics))?;
-        if !opened.is_unused() {
+        let OpenedSegments { log, reader, summary } = segments::open(&place, config.prealloc_bytes, Some(metrics))?;
+        if !summary.is_unused() {
             convert::write_downgrade_guard(&config.path)?;
-            return Ok((DiskLog::Open(log), Some(reader), opened));
+            return Ok((DiskLog::Open(log), Some(reader), summary));
         }
         drop((log, reader));
         // The note is removed first: a note without a log would mean that the log was lost.
         lmdb::remove(&config.path)?;
         segments::remove(&config.path)?;
     }
-    Ok((DiskLog::New(config), None, LogSummary::default()))
+    Ok((DiskLog::NotCreated(config), None, LogSummary::default()))
 }
 
 impl DiskLog {
@@ -54,10 +54,10 @@ impl DiskLog {
     pub(super) fn write(&mut self, changes: &[Change], thread: &WriterStatus) -> io::Result<Option<SegmentReader>> {
         match self {
             DiskLog::Open(log) => log.write(changes, thread).map(|()| None),
-            DiskLog::New(_) if matches!(changes, [Change::Close]) => Ok(None),
-            DiskLog::New(config) => {
-                let made = segments::open(&segments::directory(&config.path), config.prealloc_bytes, None);
-                let Segments { mut log, reader, .. } = made.map_err(io::Error::other)?;
+            DiskLog::NotCreated(_) if matches!(changes, [Change::Close]) => Ok(None),
+            DiskLog::NotCreated(config) => {
+                let made = segments::open(&segments::segments_dir(&config.path), config.prealloc_bytes, None);
+                let OpenedSegments { mut log, reader, .. } = made.map_err(io::Error::other)?;
                 convert::write_downgrade_guard(&config.path).map_err(io::Error::other)?;
                 log.write(changes, thread)?;
                 *self = DiskLog::Open(log);

@@ -6,27 +6,29 @@ use std::io::Read;
 use std::path::Path;
 
 /// No version mistakes this text for an environment.
-pub(super) const NOTE: &str = "The raft log of this node is in the directory `log`, which konsuld reads since cluster version 3.\n\
+pub(super) const GUARD_TEXT: &str = "The raft log of this node is in the directory `log`, which konsuld reads since cluster version 3.\n\
                                An older konsuld cannot run with this data directory: install the newer one again.\n";
 
 /// The beginning of every such note, including those of later versions.
-const NOTE_PREFIX: &str = "The raft log of this node is in ";
-const LENGTH_MAX: u64 = 4 << 10;
+const GUARD_TEXT_PREFIX: &str = "The raft log of this node is in ";
+const GUARD_BYTES_MAX: u64 = 4 << 10;
 
-fn text(file: &Path) -> Option<String> {
+fn read_guard_text(file: &Path) -> Option<String> {
     let mut text = Vec::new();
-    File::open(file).and_then(|file| file.take(LENGTH_MAX).read_to_end(&mut text)).ok()?;
-    String::from_utf8(text).ok().filter(|text| text.starts_with(NOTE_PREFIX))
+    File::open(file).and_then(|file| file.take(GUARD_BYTES_MAX).read_to_end(&mut text)).ok()?;
+    String::from_utf8(text).ok().filter(|text| text.starts_with(GUARD_TEXT_PREFIX))
 }
 
 /// Whether this file is the note of this version.
 pub(super) fn exists(file: &Path) -> bool {
-    text(file).is_some_and(|text| text.starts_with(NOTE))
+    read_guard_text(file).is_some_and(|text| text.starts_with(GUARD_TEXT))
 }
 
 /// Returns the note of a later version, which keeps the log in another place.
-pub(super) fn newer_version_note(file: &Path) -> Option<String> {
-    text(file).filter(|text| !text.starts_with(NOTE)).map(|text| text.split_whitespace().collect::<Vec<_>>().join(" "))
+pub(super) fn newer_version_message(file: &Path) -> Option<String> {
+    read_guard_text(file)
+        .filter(|text| !text.starts_with(GUARD_TEXT))
+        .map(|text| text.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
 #[cfg(test)]
@@ -37,14 +39,14 @@ mod tests {
     fn the_note_of_a_newer_version_is_recognised() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("data.mdb");
-        let later = format!("{NOTE_PREFIX}another place.\nInstall the newer one.\n");
+        let later = format!("{GUARD_TEXT_PREFIX}another place.\nInstall the newer one.\n");
         for (content, expected) in [
-            (NOTE, (true, None)),
-            (&later, (false, Some(format!("{NOTE_PREFIX}another place. Install the newer one.")))),
+            (GUARD_TEXT, (true, None)),
+            (&later, (false, Some(format!("{GUARD_TEXT_PREFIX}another place. Install the newer one.")))),
             ("\0\0 an environment", (false, None)),
         ] {
             std::fs::write(&file, content).unwrap();
-            assert_eq!((exists(&file), newer_version_note(&file)), expected, "{content:?}");
+            assert_eq!((exists(&file), newer_version_message(&file)), expected, "{content:?}");
         }
         assert!(!exists(&dir.path().join("none")));
     }

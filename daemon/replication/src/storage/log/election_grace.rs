@@ -24,18 +24,18 @@ const ROUND_TRIP_TIME_MAX: Duration = Duration::from_millis(300);
 /// Tracks whether this node waits for the outcome of an election. Clones share the state. `I` is the clock.
 #[derive(Debug, Clone)]
 pub struct ElectionGrace<I = openraft_rt_tokio::TokioInstant> {
-    election: Arc<Mutex<Election<I>>>,
+    election: Arc<Mutex<ElectionPhase<I>>>,
     /// The times that the last TCP connections to each member took, by node id. The shortest one counts, because a busy host delays some.
-    round_trips: Arc<Mutex<BTreeMap<u64, [Duration; 4]>>>,
+    round_trips_by_node: Arc<Mutex<BTreeMap<u64, [Duration; 4]>>>,
 }
 
 #[derive(Debug)]
-enum Election<I> {
+enum ElectionPhase<I> {
     None,
     /// This node flushes a vote.
-    Flushing,
+    FlushingVote,
     /// This node waits for a leader of this term or a later one.
-    Awaited {
+    AwaitingLeader {
         term: u64,
         until: I,
     },
@@ -43,14 +43,14 @@ enum Election<I> {
 
 impl<I> Default for ElectionGrace<I> {
     fn default() -> Self {
-        ElectionGrace { election: Arc::new(Mutex::new(Election::None)), round_trips: Arc::default() }
+        ElectionGrace { election: Arc::new(Mutex::new(ElectionPhase::None)), round_trips_by_node: Arc::default() }
     }
 }
 
 impl<I: Instant> ElectionGrace<I> {
     /// Records the time of a round trip to a member.
     pub fn record_round_trip(&self, node_id: u64, took: Duration) {
-        let mut round_trips = lock(&self.round_trips);
+        let mut round_trips = lock(&self.round_trips_by_node);
         let last = round_trips.entry(node_id).or_insert([ROUND_TRIP_TIME_MAX; _]);
         last.rotate_right(1);
         last[0] = took.min(ROUND_TRIP_TIME_MAX);
@@ -58,21 +58,21 @@ impl<I: Instant> ElectionGrace<I> {
 
     /// Returns the time that one step of an election may spend on the network.
     pub fn network_time(&self) -> Duration {
-        lock(&self.round_trips).values().filter_map(|last| last.iter().min()).max().copied().unwrap_or_default()
+        lock(&self.round_trips_by_node).values().filter_map(|last| last.iter().min()).max().copied().unwrap_or_default()
             * GRACE_ROUND_TRIPS
     }
 
-    fn awaited(&self, term: u64, flush: Duration) -> Election<I> {
+    fn awaiting_leader_phase(&self, term: u64, flush: Duration) -> ElectionPhase<I> {
         let time = flush.saturating_mul(GRACE_FLUSHES).min(VOTE_TIMEOUT) + self.network_time();
-        Election::Awaited { term, until: I::now() + time }
+        ElectionPhase::AwaitingLeader { term, until: I::now() + time }
     }
 
     /// Runs the flush of a vote of this term, and begins to wait.
     pub async fn flush_vote<T>(&self, term: u64, flush: impl Future<Output = T>) -> T {
-        *lock(&self.election) = Election::Flushing;
+        *lock(&self.election) = ElectionPhase::FlushingVote;
         let began = I::now();
         let flushed = flush.await;
-        *lock(&self.election) = self.awaited(term, began.elapsed());
+        *lock(&self.election) = self.awaiting_leader_phase(term, began.elapsed());
         flushed
     }
 
@@ -80,30 +80,30 @@ impl<I: Instant> ElectionGrace<I> {
     pub fn expect_election(&self, term: u64, flush: Duration) {
         let mut election = lock(&self.election);
         if !election.is_under_way() {
-            *election = self.awaited(term, flush);
+            *election = self.awaiting_leader_phase(term, flush);
         }
     }
 
     /// Ends the wait, because the leader of this term has committed an entry. If that leader fails, the next election begins at once.
     pub fn leader_established(&self, leader_term: u64) {
         let mut election = lock(&self.election);
-        if matches!(*election, Election::Awaited { term, .. } if term <= leader_term) {
-            *election = Election::None;
+        if matches!(*election, ElectionPhase::AwaitingLeader { term, .. } if term <= leader_term) {
+            *election = ElectionPhase::None;
         }
     }
 
     /// Returns an error while a pre-vote could interrupt an election.
-    pub fn allow_pre_vote(&self) -> Result<(), &'static str> {
+    pub fn check_pre_vote_allowed(&self) -> Result<(), &'static str> {
         if lock(&self.election).is_under_way() { Err("an election is under way") } else { Ok(()) }
     }
 }
 
-impl<I: Instant> Election<I> {
+impl<I: Instant> ElectionPhase<I> {
     fn is_under_way(&self) -> bool {
         match self {
-            Election::None => false,
-            Election::Flushing => true,
-            Election::Awaited { until, .. } => I::now() < *until,
+            ElectionPhase::None => false,
+            ElectionPhase::FlushingVote => true,
+            ElectionPhase::AwaitingLeader { until, .. } => I::now() < *until,
         }
     }
 }
@@ -115,16 +115,16 @@ mod tests {
     #[tokio::test]
     async fn pre_votes_are_withheld_from_a_vote_flush_until_the_next_leader_is_established() {
         let election_grace: ElectionGrace = ElectionGrace::default();
-        assert!(election_grace.allow_pre_vote().is_ok());
-        assert!(election_grace.flush_vote(5, async { election_grace.allow_pre_vote() }).await.is_err());
+        assert!(election_grace.check_pre_vote_allowed().is_ok());
+        assert!(election_grace.flush_vote(5, async { election_grace.check_pre_vote_allowed() }).await.is_err());
         election_grace.leader_established(5);
-        assert!(election_grace.allow_pre_vote().is_ok());
+        assert!(election_grace.check_pre_vote_allowed().is_ok());
         election_grace.expect_election(6, Duration::ZERO);
-        assert!(election_grace.allow_pre_vote().is_ok(), "a fast disk needs no patience");
+        assert!(election_grace.check_pre_vote_allowed().is_ok(), "a fast disk needs no patience");
         election_grace.expect_election(6, VOTE_TIMEOUT);
         election_grace.leader_established(5);
-        assert!(election_grace.allow_pre_vote().is_err(), "that is the leader that hands over");
+        assert!(election_grace.check_pre_vote_allowed().is_err(), "that is the leader that hands over");
         election_grace.leader_established(6);
-        assert!(election_grace.allow_pre_vote().is_ok());
+        assert!(election_grace.check_pre_vote_allowed().is_ok());
     }
 }

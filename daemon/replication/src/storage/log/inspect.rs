@@ -16,7 +16,7 @@ pub(in crate::storage) fn exists(path: &Path) -> bool {
 /// Reads every record of the log below this directory. No process may write to it meanwhile.
 pub(in crate::storage) fn inspect(path: &Path) -> Result<LogSummary, OpenError> {
     if segments::exists(path) {
-        return Ok(segments::open(&segments::directory(path), 0, None)?.opened);
+        return Ok(segments::open(&segments::segments_dir(path), 0, None)?.summary);
     }
     let Some((reader, opened)) = lmdb::open(path, None)? else { return Ok(LogSummary::default()) };
     reader.close();
@@ -26,7 +26,7 @@ pub(in crate::storage) fn inspect(path: &Path) -> Result<LogSummary, OpenError> 
 /// Reads the identity of the node, also while the node runs. Damage is not reported here, but when the storage is opened.
 pub(in crate::storage) fn peek_identity(path: &Path) -> Option<Identity> {
     if segments::exists(path) {
-        let state = konsul_log::peek(&Directory::open(segments::directory(path)).ok()?).ok()??;
+        let state = konsul_log::peek_state(&Directory::open(segments::segments_dir(path)).ok()?).ok()??;
         return segments::identity_of(&state).ok().flatten();
     }
     lmdb::peek_identity(path)

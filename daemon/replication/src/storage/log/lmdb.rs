@@ -10,7 +10,7 @@ use crate::raft_types::{Entry, LogId, StoredMembership};
 use crate::storage::codec;
 use crate::storage::env::{self, EnvOptions};
 use crate::storage::identity::Identity;
-use crate::storage::open_error::{OpenError, damaged, failed};
+use crate::storage::open_error::{OpenError, damaged_log_error, file_error};
 use heed::types::Bytes as RawBytes;
 use heed::{CommitOrAbort, Database, Env, RoTxn, WithoutTls};
 use konsul_api::number::to_u64;
@@ -20,8 +20,8 @@ use std::ops::{Bound, ControlFlow};
 use std::path::Path;
 
 /// The file of the environment.
-pub(super) const DATA: &str = "data.mdb";
-const LOCK: &str = "lock.mdb";
+pub(super) const DATA_FILE: &str = "data.mdb";
+const LOCK_FILE: &str = "lock.mdb";
 /// Format of the data directory. A higher one is rejected.
 const FORMAT: u8 = 1;
 /// Address space for the log: more than it was ever allowed to hold.
@@ -29,11 +29,11 @@ const MAP_BYTES: usize = 64 << 30;
 
 /// Keys of the metadata table.
 mod meta {
-    pub(super) const VOTE: &str = "vote";
-    pub(super) const COMMITTED: &str = "committed";
-    pub(super) const LAST_PURGED: &str = "last_purged";
+    pub(super) const VOTE_KEY: &str = "vote";
+    pub(super) const COMMITTED_KEY: &str = "committed";
+    pub(super) const LAST_PURGED_KEY: &str = "last_purged";
     pub(super) const FORMAT: &str = "format";
-    pub(super) const IDENTITY: &str = "identity";
+    pub(super) const IDENTITY_KEY: &str = "identity";
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -49,13 +49,13 @@ pub(super) struct LmdbReader {
 }
 
 pub(super) fn exists(path: &Path) -> bool {
-    path.join(DATA).exists() && !downgrade_guard::exists(&path.join(DATA))
+    path.join(DATA_FILE).exists() && !downgrade_guard::exists(&path.join(DATA_FILE))
 }
 
 pub(super) fn remove(path: &Path) -> Result<(), OpenError> {
-    for name in [DATA, LOCK] {
+    for name in [DATA_FILE, LOCK_FILE] {
         let file = path.join(name);
-        durable::remove(&file).map_err(|error| failed("remove", &file)(io::Error::other(error)))?;
+        durable::remove(&file).map_err(|error| file_error("remove", &file)(io::Error::other(error)))?;
     }
     Ok(())
 }
@@ -65,16 +65,16 @@ pub(super) fn open(
     path: &Path,
     metrics: Option<&StorageMetrics>,
 ) -> Result<Option<(LmdbReader, LogSummary)>, OpenError> {
-    let options = EnvOptions { map_bytes_max: MAP_BYTES, readers_max: 256, durable: true };
-    let env = env::open(path, &options).map_err(|source| OpenError::Env { source })?;
-    let found = tables(&env).map_err(|source| OpenError::Log { op: "open the tables", source })?;
+    let options = EnvOptions { map_bytes_max: MAP_BYTES, readers_max: 256, syncs_each_commit: true };
+    let env = env::open(path, &options).map_err(|source| OpenError::LmdbLogEnv { source })?;
+    let found = open_tables(&env).map_err(|source| OpenError::LogOperation { op: "open the tables", source })?;
     let Some(tables) = found else { return Ok(None) };
     let progress = metrics.map(|metrics| metrics.begin_recovery(env::file_bytes(&env)));
     let opened = read_log(&env, tables, path, progress)?;
     Ok(Some((LmdbReader { env, tables }, opened)))
 }
 
-fn tables(env: &Env<WithoutTls>) -> heed::Result<Option<Tables>> {
+fn open_tables(env: &Env<WithoutTls>) -> heed::Result<Option<Tables>> {
     let opened = env.open_databases_and_commit(env.read_txn()?, |opener, txn| {
         let log = opener.open_database::<RawBytes, RawBytes>(txn, Some("log"))?;
         let meta = opener.open_database::<RawBytes, RawBytes>(txn, Some("meta"))?;
@@ -89,27 +89,28 @@ fn read_log(
     path: &Path,
     progress: Option<RecoveryProgress>,
 ) -> Result<LogSummary, OpenError> {
-    let txn = env.read_txn().map_err(|source| OpenError::Log { op: "begin a read", source })?;
-    let identity = read_meta(&txn, tables, meta::IDENTITY, Identity::decode).map_err(|why| damaged(path, why))?;
-    let log_id = |key| read_meta(&txn, tables, key, |bytes| codec::versioned(bytes, codec::log_id));
-    let vote = read_meta(&txn, tables, meta::VOTE, |bytes| codec::versioned(bytes, codec::vote));
+    let txn = env.read_txn().map_err(|source| OpenError::LogOperation { op: "begin a read", source })?;
+    let identity =
+        read_meta(&txn, tables, meta::IDENTITY_KEY, Identity::decode).map_err(|why| damaged_log_error(path, why))?;
+    let log_id = |key| read_meta(&txn, tables, key, |bytes| codec::decode_versioned(bytes, codec::read_log_id));
+    let vote = read_meta(&txn, tables, meta::VOTE_KEY, |bytes| codec::decode_versioned(bytes, codec::read_vote));
     let format = tables.meta.get(&txn, meta::FORMAT.as_bytes());
-    let format = format.map_err(|source| OpenError::Log { op: "read the metadata", source })?;
+    let format = format.map_err(|source| OpenError::LogOperation { op: "read the metadata", source })?;
     if let Some(&[found, ..]) = format.filter(|format| *format != [FORMAT]) {
-        return Err(OpenError::Format { found, known: FORMAT });
+        return Err(OpenError::UnsupportedFormat { found, supported: FORMAT });
     }
     let mut opened = LogSummary {
-        vote: vote.map_err(|why| damaged(path, why))?,
-        committed: log_id(meta::COMMITTED).map_err(|why| damaged(path, why))?,
-        last_purged: log_id(meta::LAST_PURGED).map_err(|why| damaged(path, why))?,
+        vote: vote.map_err(|why| damaged_log_error(path, why))?,
+        committed: log_id(meta::COMMITTED_KEY).map_err(|why| damaged_log_error(path, why))?,
+        last_purged: log_id(meta::LAST_PURGED_KEY).map_err(|why| damaged_log_error(path, why))?,
         identity,
         ..LogSummary::default()
     };
-    let scanned = scan(&txn, tables, opened.last_purged, progress).map_err(|why| damaged(path, why))?;
-    (opened.last, opened.sizes, opened.entries) = (scanned.last, scanned.sizes, scanned.entries);
+    let scanned = scan(&txn, tables, opened.last_purged, progress).map_err(|why| damaged_log_error(path, why))?;
+    (opened.last, opened.sizes, opened.entry_count) = (scanned.last, scanned.sizes, scanned.entry_count);
     opened.membership = scanned.membership;
     // The commit index may have been written ahead of its entries, which a crash of the machine then lost.
-    opened.committed = committed_in_log(opened.committed, opened.end());
+    opened.committed = committed_in_log(opened.committed, opened.last_or_purged_id());
     Ok(opened)
 }
 
@@ -134,10 +135,10 @@ fn read_meta<T>(
 
 /// Reads the identity of the node while another process may write the log. Damage is not reported here, but when the storage is opened.
 pub(super) fn peek_identity(path: &Path) -> Option<Identity> {
-    let options = EnvOptions { map_bytes_max: MAP_BYTES, readers_max: 256, durable: true };
+    let options = EnvOptions { map_bytes_max: MAP_BYTES, readers_max: 256, syncs_each_commit: true };
     let env = env::open(path, &options).ok()?;
-    let tables = tables(&env).ok()??;
-    read_meta(&env.read_txn().ok()?, tables, meta::IDENTITY, Identity::decode).ok().flatten()
+    let tables = open_tables(&env).ok()??;
+    read_meta(&env.read_txn().ok()?, tables, meta::IDENTITY_KEY, Identity::decode).ok().flatten()
 }
 
 /// The reason why a log is damaged: a missing entry or an invalid record.
@@ -146,18 +147,18 @@ enum ScanError {
     #[error("read: {0}")]
     Read(heed::Error),
     #[error("log key of {0} bytes, expected 8")]
-    Key(usize),
+    BadKeyLength(usize),
     #[error("{0}")]
     Record(#[from] RecordError),
-    #[error("entry {after} is followed by {found}")]
-    Hole { after: u64, found: u64 },
+    #[error("entry {after_index} is followed by {found_index}")]
+    MissingEntries { after_index: u64, found_index: u64 },
 }
 
 /// The result of reading the whole log.
 struct ScanSummary {
     last: Option<LogId>,
     membership: Option<StoredMembership>,
-    entries: u64,
+    entry_count: u64,
     sizes: LogSizes,
 }
 
@@ -171,28 +172,28 @@ fn scan(
     let purged = purged.map_or(0, |id| id.index);
     let mut last: Option<(u64, &[u8])> = None;
     let mut membership = None;
-    let (mut entries, mut sizes) = (0, LogSizes::default());
+    let (mut entry_count, mut sizes) = (0, LogSizes::default());
     for found in tables.log.iter(txn).map_err(ScanError::Read)? {
         let (key, record) = found.map_err(ScanError::Read)?;
-        let index = u64::from_be_bytes(key.try_into().map_err(|_| ScanError::Key(key.len()))?);
+        let index = u64::from_be_bytes(key.try_into().map_err(|_| ScanError::BadKeyLength(key.len()))?);
         checked_record(index, record)?;
         if index <= purged && purged > 0 {
             continue;
         }
-        let after = last.map_or(purged, |(index, _)| index);
+        let after_index = last.map_or(purged, |(index, _)| index);
         // An empty, never purged log begins at 0.
-        if index != after + 1 && !(last.is_none() && purged == 0 && index == 0) {
-            return Err(ScanError::Hole { after, found: index });
+        if index != after_index + 1 && !(last.is_none() && purged == 0 && index == 0) {
+            return Err(ScanError::MissingEntries { after_index, found_index: index });
         }
         last = Some((index, record));
         membership = membership_in(index, record)?.or(membership);
-        entries += 1;
+        entry_count += 1;
         let bytes = to_u64(record.len());
         sizes.push(index, bytes);
         progress.iter_mut().for_each(|progress| progress.advance(bytes));
     }
     let last = last.map(|(index, record)| parse_record(index, record)).transpose()?;
-    Ok(ScanSummary { last: last.map(|entry| entry.log_id), membership, entries, sizes })
+    Ok(ScanSummary { last: last.map(|entry| entry.log_id), membership, entry_count, sizes })
 }
 
 fn index_of(key: &[u8]) -> u64 {
@@ -224,17 +225,17 @@ pub(super) mod testing {
     use crate::storage::log::record::put_record;
 
     /// Writes such a log. Without an identity, the node was in no cluster yet.
-    pub(in super::super) fn write(path: &Path, log: &LogSummary, entries: &[Entry]) {
+    pub(in super::super) fn write_test_log(path: &Path, log: &LogSummary, entries: &[Entry]) {
         std::fs::create_dir_all(path).unwrap();
-        let options = EnvOptions { map_bytes_max: MAP_BYTES, readers_max: 8, durable: true };
+        let options = EnvOptions { map_bytes_max: MAP_BYTES, readers_max: 8, syncs_each_commit: true };
         let env = env::open(path, &options).unwrap();
         let log_id = |id: LogId| codec::put_versioned(|out| codec::put_log_id(out, &id));
         let values = [
             (meta::FORMAT, Some(vec![FORMAT])),
-            (meta::COMMITTED, log.committed.map(log_id)),
-            (meta::LAST_PURGED, log.last_purged.map(log_id)),
-            (meta::VOTE, log.vote.map(|vote| codec::put_versioned(|out| codec::put_vote(out, &vote)))),
-            (meta::IDENTITY, log.identity.as_ref().map(Identity::encode)),
+            (meta::COMMITTED_KEY, log.committed.map(log_id)),
+            (meta::LAST_PURGED_KEY, log.last_purged.map(log_id)),
+            (meta::VOTE_KEY, log.vote.map(|vote| codec::put_versioned(|out| codec::put_vote(out, &vote)))),
+            (meta::IDENTITY_KEY, log.identity.as_ref().map(Identity::encode)),
         ];
         let made = env.create_databases_and_commit(env.write_txn().unwrap(), |opener, txn| {
             let log = opener.create_database::<RawBytes, RawBytes>(txn, Some("log"))?;

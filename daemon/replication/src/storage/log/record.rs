@@ -9,7 +9,7 @@ use std::io;
 /// Appends the record: the entry's bytes, then their checksum, which covers the index as well.
 pub(super) fn put_record(out: &mut Vec<u8>, entry: &Entry) {
     let begin = out.len();
-    let mut writer = Writer::over(std::mem::take(out));
+    let mut writer = Writer::from_buffer(std::mem::take(out));
     codec::put_entry(&mut writer, entry);
     *out = writer.into_vec();
     let crc = record_crc(entry.log_id.index, &out[begin..]);
@@ -24,7 +24,7 @@ fn record_crc(index: u64, entry: &[u8]) -> u32 {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RecordError {
     #[error("log record {index} is damaged: checksum {found:08x}, expected {expected:08x}")]
-    Damaged { index: u64, found: u32, expected: u32 },
+    ChecksumMismatch { index: u64, found: u32, expected: u32 },
     #[error("log record {index} cannot be decoded")]
     Decode {
         index: u64,
@@ -42,15 +42,15 @@ impl From<RecordError> for io::Error {
 /// Returns the bytes of the entry, if their checksum is correct.
 pub(super) fn checked_record(index: u64, record: &[u8]) -> Result<&[u8], RecordError> {
     let Some((body, crc)) = record.split_last_chunk::<4>() else {
-        return Err(RecordError::Damaged { index, found: 0, expected: record_crc(index, &[]) });
+        return Err(RecordError::ChecksumMismatch { index, found: 0, expected: record_crc(index, &[]) });
     };
     let (expected, found) = (record_crc(index, body), u32::from_le_bytes(*crc));
-    if expected == found { Ok(body) } else { Err(RecordError::Damaged { index, found, expected }) }
+    if expected == found { Ok(body) } else { Err(RecordError::ChecksumMismatch { index, found, expected }) }
 }
 
 pub(super) fn parse_record(index: u64, record: &[u8]) -> Result<Entry, RecordError> {
     let body = checked_record(index, record)?;
-    codec::entry(index, &Bytes::copy_from_slice(body)).map_err(|source| RecordError::Decode { index, source })
+    codec::decode_entry(index, &Bytes::copy_from_slice(body)).map_err(|source| RecordError::Decode { index, source })
 }
 
 /// Returns the membership in this record, if it has one.

@@ -10,10 +10,10 @@ use crate::raft_types::{Entry, LogId};
 use crate::storage::codec;
 use crate::storage::env::FileUse;
 use crate::storage::identity::Identity;
-use crate::storage::open_error::{OpenError, damaged, failed};
+use crate::storage::open_error::{OpenError, damaged_log_error, file_error};
 use crate::telemetry::chain;
 use konsul_api::number::to_u64;
-use konsul_log::{Batch, Directory, Log, Options, Position, Preparer, Reader, State, WriteError};
+use konsul_log::{Batch, Directory, Log, Options, Position, Reader, SegmentPreparer, State, WriteError};
 use konsul_state::DecodeError;
 use std::io;
 use std::ops::ControlFlow;
@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The numbers under which the log stores single values.
-const VOTE: u8 = 0;
-const IDENTITY: u8 = 1;
+const VOTE_KEY: u8 = 0;
+const IDENTITY_KEY: u8 = 1;
 
 /// The limits of the segment size, whatever the configured bytes to write ahead of use.
 const SEGMENT_BYTES_MIN: u64 = 512 << 10;
@@ -35,23 +35,23 @@ const BLOCK_BYTES: u64 = 4 << 10;
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the directory of the segments, which is below that of the log.
-pub(super) fn directory(path: &Path) -> PathBuf {
+pub(super) fn segments_dir(path: &Path) -> PathBuf {
     path.join("log")
 }
 
 pub(super) fn exists(path: &Path) -> bool {
-    directory(path).exists()
+    segments_dir(path).exists()
 }
 
 /// Whether the directory has at least one segment.
 pub(super) fn has_files(path: &Path) -> bool {
-    let files = std::fs::read_dir(directory(path)).into_iter().flatten().flatten();
+    let files = std::fs::read_dir(segments_dir(path)).into_iter().flatten().flatten();
     files.map(|file| file.path()).any(|file| file.extension().is_some_and(|extension| extension == "wal"))
 }
 
 pub(super) fn remove(path: &Path) -> Result<(), OpenError> {
-    let directory = directory(path);
-    std::fs::remove_dir_all(&directory).map_err(failed("remove", &directory))
+    let directory = segments_dir(path);
+    std::fs::remove_dir_all(&directory).map_err(file_error("remove", &directory))
 }
 
 /// The writing side of the log.
@@ -61,21 +61,21 @@ pub(super) struct SegmentLog {
     /// Whether no entry was ever appended or purged.
     is_new: bool,
     /// Present until the first write, which starts the preparer's thread.
-    preparer: Option<Preparer<Directory>>,
+    preparer: Option<SegmentPreparer<Directory>>,
 }
 
 /// The reading side of the log.
 pub(super) struct SegmentReader(Reader<Directory>);
 
 /// An open log.
-pub(super) struct Segments {
+pub(super) struct OpenedSegments {
     pub(super) log: SegmentLog,
     pub(super) reader: SegmentReader,
-    pub(super) opened: LogSummary,
+    pub(super) summary: LogSummary,
 }
 
 /// Halves the bytes that are written ahead of use: one segment is in use while the next one is ready.
-fn options(ahead_bytes: u64) -> Options {
+fn segment_options(ahead_bytes: u64) -> Options {
     let segment_bytes = if ahead_bytes == 0 {
         SEGMENT_BYTES_NO_PREALLOC
     } else {
@@ -85,34 +85,44 @@ fn options(ahead_bytes: u64) -> Options {
 }
 
 /// Opens the log whose files are in this directory, or creates it.
-pub(super) fn open(path: &Path, ahead_bytes: u64, metrics: Option<&StorageMetrics>) -> Result<Segments, OpenError> {
-    durable::private_dir(path).map_err(failed("make directory", path))?;
+pub(super) fn open(
+    path: &Path,
+    ahead_bytes: u64,
+    metrics: Option<&StorageMetrics>,
+) -> Result<OpenedSegments, OpenError> {
+    durable::ensure_private_dir(path).map_err(file_error("make directory", path))?;
     if let Some(parent) = path.parent() {
-        durable::sync_dir(parent).map_err(|error| failed("sync", parent)(io::Error::other(error)))?;
+        durable::sync_dir(parent).map_err(|error| file_error("sync", parent)(io::Error::other(error)))?;
     }
-    let directory = Directory::open(path).map_err(failed("open", path))?;
+    let directory = Directory::open(path).map_err(file_error("open", path))?;
     let mut recovering = metrics.map(|metrics| metrics.begin_recovery(bytes_in(path)));
     let progress = |bytes| recovering.iter_mut().for_each(|recovering| recovering.advance(bytes));
-    let opened = konsul_log::OpenedLog::open(directory, options(ahead_bytes), rand::random(), progress);
-    let konsul_log::OpenedLog { log, reader, preparer, state, torn } = opened.map_err(|error| match error {
-        konsul_log::OpenError::Damaged { why } => damaged(path, why),
-        source @ (konsul_log::OpenError::Disk { .. } | konsul_log::OpenError::Newer { .. }) => {
-            OpenError::Segments { path: path.to_owned(), source }
-        }
-    })?;
-    if torn {
+    let summary = konsul_log::OpenedLog::open(directory, segment_options(ahead_bytes), rand::random(), progress);
+    let konsul_log::OpenedLog { log, reader, preparer, state, had_torn_tail } =
+        summary.map_err(|error| match error {
+            konsul_log::OpenError::Damaged { why } => damaged_log_error(path, why),
+            source @ (konsul_log::OpenError::Disk { .. } | konsul_log::OpenError::NewerVersion { .. }) => {
+                OpenError::LogSegments { path: path.to_owned(), source }
+            }
+        })?;
+    if had_torn_tail {
         if let Some(metrics) = metrics {
             metrics.log.torn_writes.inc();
         }
         tracing::info!("the log ended with an unfinished write, which was never acknowledged");
     }
-    let opened = read_state(&state, &reader).map_err(|why| damaged(path, why))?;
-    let log = SegmentLog { log, batch: Batch::new(), is_new: opened.end().is_none(), preparer: Some(preparer) };
-    Ok(Segments { log, reader: SegmentReader(reader), opened })
+    let summary = read_summary(&state, &reader).map_err(|why| damaged_log_error(path, why))?;
+    let log = SegmentLog {
+        log,
+        batch: Batch::new(),
+        is_new: summary.last_or_purged_id().is_none(),
+        preparer: Some(preparer),
+    };
+    Ok(OpenedSegments { log, reader: SegmentReader(reader), summary })
 }
 
 /// Starts the thread that prepares segments until the log is closed.
-fn start(preparer: Preparer<Directory>) -> io::Result<()> {
+fn spawn_preparer(preparer: SegmentPreparer<Directory>) -> io::Result<()> {
     let report = |error: io::Error| tracing::warn!(%error, "cannot prepare the next segment of the log");
     let thread = std::thread::Builder::new().name("log-preparer".to_owned());
     thread.spawn(move || preparer.run(report)).map(drop)
@@ -123,22 +133,26 @@ fn bytes_in(path: &Path) -> u64 {
     files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
 
-fn first_of(state: &State) -> u64 {
+fn first_index_of(state: &State) -> u64 {
     state.purged.as_ref().map_or(0, |purged| purged.index + 1)
 }
 
 /// Returns the identity of the node that this log belongs to.
 pub(super) fn identity_of(state: &State) -> Result<Option<Identity>, DecodeError> {
-    state.value(IDENTITY).map(Identity::decode).transpose()
+    state.value(IDENTITY_KEY).map(Identity::decode).transpose()
 }
 
-fn read_state(state: &State, reader: &Reader<Directory>) -> Result<LogSummary, String> {
+fn read_summary(state: &State, reader: &Reader<Directory>) -> Result<LogSummary, String> {
     let what = |name: &'static str| move |error: DecodeError| format!("{name}: {error}");
     let log_id = |position: &Option<Position>| {
         let named = position.as_ref().filter(|position| !position.id.is_empty());
-        named.map(|position| codec::versioned(&position.id, codec::log_id)).transpose()
+        named.map(|position| codec::decode_versioned(&position.id, codec::read_log_id)).transpose()
     };
-    let vote = state.value(VOTE).map(|bytes| codec::versioned(bytes, codec::vote)).transpose().map_err(what("vote"))?;
+    let vote = state
+        .value(VOTE_KEY)
+        .map(|bytes| codec::decode_versioned(bytes, codec::read_vote))
+        .transpose()
+        .map_err(what("vote"))?;
     let committed = log_id(&state.committed).map_err(what("commit index"))?;
     let last_purged = log_id(&state.purged).map_err(what("purged index"))?;
     let identity = identity_of(state).map_err(what("identity"))?;
@@ -147,14 +161,14 @@ fn read_state(state: &State, reader: &Reader<Directory>) -> Result<LogSummary, S
     let mut sizes = LogSizes::default();
     let mut last = None;
     let mut membership = Ok(None);
-    let read = reader.read(first_of(state), u64::MAX, |index, record| {
+    let read = reader.read(first_index_of(state), u64::MAX, |index, record| {
         sizes.push(index, to_u64(record.len()));
         if let Some(found) = membership_in(index, record).transpose()
             && membership.is_ok()
         {
             membership = found.map(Some);
         }
-        if index + 1 == state.next {
+        if index + 1 == state.next_index {
             last = Some(parse_record(index, record).map(|entry| entry.log_id));
         }
         ControlFlow::Continue(())
@@ -162,13 +176,13 @@ fn read_state(state: &State, reader: &Reader<Directory>) -> Result<LogSummary, S
     read.map_err(|error| chain(&error))?;
     let last = last.transpose().map_err(|error| chain(&error))?;
     let membership = membership.map_err(|error| chain(&error))?;
-    let entries = state.next - first_of(state);
-    let mut opened = LogSummary { vote, committed, last_purged, last, membership, sizes, identity, entries };
-    opened.committed = committed_in_log(opened.committed, opened.end());
+    let entry_count = state.next_index - first_index_of(state);
+    let mut opened = LogSummary { vote, committed, last_purged, last, membership, sizes, identity, entry_count };
+    opened.committed = committed_in_log(opened.committed, opened.last_or_purged_id());
     Ok(opened)
 }
 
-fn position(id: &LogId) -> Position {
+fn position_of(id: &LogId) -> Position {
     Position { index: id.index, id: codec::put_versioned(|out| codec::put_log_id(out, id)) }
 }
 
@@ -180,38 +194,40 @@ impl SegmentLog {
 
     pub(super) fn write(&mut self, changes: &[Change], thread: &WriterStatus) -> io::Result<()> {
         if let Some(preparer) = self.preparer.take() {
-            start(preparer)?;
+            spawn_preparer(preparer)?;
         }
-        changes.iter().for_each(|change| self.put(change));
-        thread.pulse.io(|| self.flush(thread))?;
-        let (usage, metrics) = (self.log.usage(), &thread.metrics.log);
-        metrics.segments.set(to_u64(usage.segments + usage.prepared));
-        metrics.late_segments.set(usage.late_segments);
+        changes.iter().for_each(|change| self.add_to_batch(change));
+        thread.progress.track_disk_io(|| self.flush(thread))?;
+        let (usage, metrics) = (self.log.disk_usage(), &thread.metrics.log);
+        metrics.segments.set(to_u64(usage.segments_in_use + usage.prepared_segments));
+        metrics.segments_prepared_late.set(usage.segments_prepared_late);
         Ok(())
     }
 
-    fn put(&mut self, change: &Change) {
+    fn add_to_batch(&mut self, change: &Change) {
         match change {
             Change::Append(entries) => {
-                self.begin(entries);
+                self.set_first_index(entries);
                 for entry in entries {
-                    self.batch.entry(entry.log_id.index, |out| put_record(out, entry));
+                    self.batch.append_entry(entry.log_id.index, |out| put_record(out, entry));
                 }
             }
-            Change::Vote(vote) => self.batch.value(VOTE, &codec::put_versioned(|out| codec::put_vote(out, vote))),
+            Change::Vote(vote) => {
+                self.batch.set_value(VOTE_KEY, &codec::put_versioned(|out| codec::put_vote(out, vote)))
+            }
             Change::Truncate(after) => self.batch.truncate(after.map_or(0, |id| id.index + 1)),
             Change::Purge(upto) => {
                 self.is_new = false;
-                self.batch.purge(&position(upto));
+                self.batch.purge(&position_of(upto));
             }
-            Change::Committed(upto) => self.batch.commit(&position(upto)),
-            Change::Identity(identity) => self.batch.value(IDENTITY, identity),
-            Change::Close => self.batch.close(),
+            Change::Committed(upto) => self.batch.mark_committed(&position_of(upto)),
+            Change::Identity(identity) => self.batch.set_value(IDENTITY_KEY, identity),
+            Change::Close => self.batch.mark_log_closed(),
         }
     }
 
     /// Allows a log to begin after index 0, as in openraft's own tests. The indexes before it then count as purged, without a log id.
-    fn begin(&mut self, entries: &[Entry]) {
+    fn set_first_index(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first().filter(|_| self.is_new) else { return };
         if let Some(before) = first.log_id.index.checked_sub(1) {
             self.batch.purge(&Position { index: before, id: Vec::new() });
@@ -224,20 +240,20 @@ impl SegmentLog {
         loop {
             let error = match self.log.write(&mut self.batch) {
                 Ok(()) => break,
-                Err(WriteError::Failed { source }) => return Err(source),
-                Err(error @ WriteError::Full { .. }) => error,
+                Err(WriteError::OutcomeUnknown { source }) => return Err(source),
+                Err(error @ WriteError::DiskFull { .. }) => error,
             };
             if thread.is_closing() {
                 return Err(io::Error::other(error));
             }
-            if !thread.is_waiting() {
+            if !thread.waits_for_space() {
                 tracing::error!(error = %chain(&error), "the raft log waits for space on the disk");
-                thread.set_waiting(true);
+                thread.set_waits_for_space(true);
             }
             std::thread::sleep(SPACE_POLL_INTERVAL);
-            thread.pulse.record_retry();
+            thread.progress.record_retry();
         }
-        thread.set_waiting(false);
+        thread.set_waits_for_space(false);
         Ok(())
     }
 }
@@ -246,7 +262,7 @@ impl SegmentReader {
     pub(super) fn read(&self, start: u64, end: u64, each: &mut dyn FnMut(Entry) -> ControlFlow<()>) -> io::Result<()> {
         let mut wrong = None;
         // Purged entries are skipped.
-        let start = self.0.first().map_or(start, |first| first.max(start));
+        let start = self.0.first_index().map_or(start, |first| first.max(start));
         let read = self.0.read(start, end, |index, record| match parse_record(index, record) {
             Ok(entry) => each(entry),
             Err(error) => {
@@ -259,7 +275,10 @@ impl SegmentReader {
     }
 
     pub(super) fn file_use(&self) -> FileUse {
-        let usage = self.0.usage();
-        FileUse { used_bytes: usage.bytes.saturating_sub(usage.ready_bytes), free_bytes: usage.ready_bytes }
+        let usage = self.0.disk_usage();
+        FileUse {
+            used_bytes: usage.total_bytes.saturating_sub(usage.appendable_bytes),
+            free_bytes: usage.appendable_bytes,
+        }
     }
 }

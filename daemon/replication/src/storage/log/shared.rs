@@ -20,58 +20,58 @@ use std::time::Instant;
 const TIMED_APPENDS_MAX: usize = 4096;
 
 /// The state that the writer thread and the readers share.
-pub(super) struct Shared {
-    inner: Mutex<Inner>,
+pub(super) struct SharedLog {
+    inner: Mutex<InMemoryLog>,
     /// The index of `committed`, readable without the lock.
     committed_index: AtomicU64,
     /// The times at which entries were committed.
-    pub(super) commits: EntryTimes,
+    pub(super) commit_times: EntryTimes,
     /// Reads the log on disk; empty until there is a log.
-    pub(super) disk: OnceLock<SegmentReader>,
-    pub(super) thread: WriterStatus,
+    pub(super) disk_reader: OnceLock<SegmentReader>,
+    pub(super) writer_status: WriterStatus,
     pub(super) election_grace: ElectionGrace,
 }
 
 /// The state of the log that is known without reading the disk.
-pub(super) struct Inner {
+pub(super) struct InMemoryLog {
     pub(super) vote: Option<Vote>,
     /// The commit index that openraft reported last, and whether it still has to be written.
-    pub(super) committed: (Option<LogId>, bool),
+    pub(super) committed_and_is_dirty: (Option<LogId>, bool),
     pub(super) last_purged: Option<LogId>,
     pub(super) last: Option<LogId>,
-    pub(super) durable: u64,
+    pub(super) durable_index: u64,
     pub(super) tail: Tail,
     pub(super) sizes: LogSizes,
-    pub(super) failed: Option<String>,
+    pub(super) failure_reason: Option<String>,
     /// The last index of each uncommitted append that this node made as the leader, with the time of the append.
     pub(super) append_times: VecDeque<(u64, Instant)>,
 }
 
-impl Shared {
-    pub(super) fn new(opened: LogSummary, tail_bytes_max: usize, metrics: StorageMetrics) -> Shared {
-        let (durable, last) = (opened.last.map_or(0, |id| id.index), opened.end());
+impl SharedLog {
+    pub(super) fn new(opened: LogSummary, tail_bytes_max: usize, metrics: StorageMetrics) -> SharedLog {
+        let (durable_index, last) = (opened.last.map_or(0, |id| id.index), opened.last_or_purged_id());
         let committed_index = AtomicU64::new(opened.committed.map_or(0, |id| id.index));
-        Shared {
+        SharedLog {
             committed_index,
-            commits: EntryTimes::default(),
-            disk: OnceLock::new(),
-            inner: Mutex::new(Inner {
+            commit_times: EntryTimes::default(),
+            disk_reader: OnceLock::new(),
+            inner: Mutex::new(InMemoryLog {
                 vote: opened.vote,
-                committed: (opened.committed, false),
+                committed_and_is_dirty: (opened.committed, false),
                 last_purged: opened.last_purged,
                 last,
-                durable,
+                durable_index,
                 tail: Tail::new(tail_bytes_max),
                 sizes: opened.sizes,
-                failed: None,
+                failure_reason: None,
                 append_times: VecDeque::new(),
             }),
-            thread: WriterStatus::new(metrics),
+            writer_status: WriterStatus::new(metrics),
             election_grace: ElectionGrace::default(),
         }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, InMemoryLog> {
         lock(&self.inner)
     }
 
@@ -79,20 +79,20 @@ impl Shared {
     pub(super) fn set_committed(&self, committed: Option<LogId>) {
         let index = committed.map_or(0, |id| id.index);
         let mut inner = self.lock();
-        inner.committed = (committed, true);
+        inner.committed_and_is_dirty = (committed, true);
         while inner.append_times.front().is_some_and(|(last, _)| *last <= index)
             && let Some((_, since)) = inner.append_times.pop_front()
         {
-            self.thread.metrics.commits.observe(since.elapsed());
+            self.writer_status.metrics.commit_latency.observe(since.elapsed());
         }
         drop(inner);
         self.committed_index.fetch_max(index, Ordering::SeqCst);
-        self.commits.end(index, EntryTimes::begin());
+        self.commit_times.record_period(index, EntryTimes::now_if_tracing());
     }
 
     /// Starts measuring the time until a majority has these entries, if this node leads.
-    pub(super) fn start_commit_timer(&self, inner: &mut Inner, last: u64) {
-        if !self.thread.metrics.commits.is_recording() {
+    pub(super) fn start_commit_timer(&self, inner: &mut InMemoryLog, last: u64) {
+        if !self.writer_status.metrics.commit_latency.is_recording() {
             inner.append_times.clear();
         } else if inner.append_times.len() < TIMED_APPENDS_MAX {
             inner.append_times.push_back((last, Instant::now()));
@@ -104,28 +104,28 @@ impl Shared {
     }
 
     /// Returns the commit index if it is not written yet, as far as a log that ends with `end` on disk can prove it.
-    pub(super) fn take_committed(&self, end: Option<LogId>) -> Option<LogId> {
+    pub(super) fn take_unwritten_commit(&self, end: Option<LogId>) -> Option<LogId> {
         let mut inner = self.lock();
-        let (committed, new) = inner.committed;
+        let (committed, new) = inner.committed_and_is_dirty;
         let written = committed_in_log(committed.filter(|_| new), end);
         // The rest waits for the transaction that writes the entries.
-        inner.committed.1 = new && written != committed;
+        inner.committed_and_is_dirty.1 = new && written != committed;
         written
     }
 
     pub(super) fn set_durable(&self, index: u64) {
         let mut inner = self.lock();
-        inner.durable = index;
+        inner.durable_index = index;
         inner.tail.shrink(index);
     }
 
     /// Provides the reader of the log on disk.
     pub(super) fn set_reader(&self, disk: SegmentReader) {
-        assert!(self.disk.set(disk).is_ok(), "a log is opened once");
+        assert!(self.disk_reader.set(disk).is_ok(), "a log is opened once");
     }
 
     pub(super) fn fail(&self, error: &io::Error) {
-        self.lock().failed = Some(error.to_string());
+        self.lock().failure_reason = Some(error.to_string());
     }
 }
 
@@ -138,11 +138,11 @@ mod tests {
     fn a_committed_index_beyond_the_log_is_written_with_a_later_transaction() {
         let id = |index| Some(LogId::new(CommittedLeaderId { term: 1, node_id: 1 }, index));
         let metrics = StorageMetrics::default();
-        let shared = Shared::new(LogSummary::default(), 0, metrics);
+        let shared = SharedLog::new(LogSummary::default(), 0, metrics);
         shared.set_committed(id(9));
-        assert_eq!(shared.take_committed(None), None);
-        assert_eq!(shared.take_committed(id(4)), id(4));
-        assert_eq!(shared.take_committed(id(9)), id(9));
-        assert_eq!(shared.take_committed(id(9)), None, "it is written already");
+        assert_eq!(shared.take_unwritten_commit(None), None);
+        assert_eq!(shared.take_unwritten_commit(id(4)), id(4));
+        assert_eq!(shared.take_unwritten_commit(id(9)), id(9));
+        assert_eq!(shared.take_unwritten_commit(id(9)), None, "it is written already");
     }
 }

@@ -6,9 +6,9 @@
 use super::change::Change;
 use super::election_grace::ElectionGrace;
 use super::segments::SegmentReader;
-use super::shared::Shared;
+use super::shared::SharedLog;
 use super::tail::memory_bytes;
-use super::writer::Op;
+use super::writer::WriterOp;
 use crate::raft_types::{Entry, EntryPayload, IOFlushed, LogId, LogState, TypeConfig, Vote};
 use crate::storage::env::FileUse;
 use crate::storage::identity::Identity;
@@ -26,15 +26,15 @@ use tokio::sync::oneshot;
 /// The log of this node.
 #[derive(Clone)]
 pub struct LogStore {
-    pub(super) shared: Arc<Shared>,
-    pub(super) queue: mpsc::SyncSender<Op>,
+    pub(super) shared: Arc<SharedLog>,
+    pub(super) writer_queue: mpsc::SyncSender<WriterOp>,
     pub(super) reader: LogReader,
 }
 
 /// Reads the log. It can be cloned and used on any thread.
 #[derive(Clone)]
 pub struct LogReader {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedLog>,
     /// Upper bound of the entries in one replication message. It is the only limit in bytes that openraft's replication has.
     pub(super) payload_bytes_max: usize,
 }
@@ -75,7 +75,7 @@ impl LogStore {
 
     /// Returns the index of the last entry that was flushed. Entries that a snapshot replaced do not count.
     pub fn durable_index(&self) -> u64 {
-        self.shared.lock().durable
+        self.shared.lock().durable_index
     }
 
     /// Returns the approximate bytes of the entries after `index`.
@@ -84,62 +84,62 @@ impl LogStore {
     }
 
     /// Returns the last index that must be purged so that the entries after it take at most `bytes_max`.
-    pub fn purge_index(&self, bytes_max: u64) -> u64 {
-        self.shared.lock().sizes.purge_index(bytes_max)
+    pub fn purge_index_to_fit(&self, bytes_max: u64) -> u64 {
+        self.shared.lock().sizes.purge_index_to_fit(bytes_max)
     }
 
     /// Returns the time at which openraft reported this entry as committed, if it is known.
     pub fn committed_at(&self, index: u64) -> Option<SystemTime> {
-        self.shared.commits.period_of(index).map(|(_, ended)| ended)
+        self.shared.commit_times.period_of(index).map(|(_, ended)| ended)
     }
 
     /// Returns how much of the log's files is in use. Space that was written ahead of use counts as free.
     pub fn file_use(&self) -> FileUse {
-        self.shared.disk.get().map_or_else(FileUse::default, SegmentReader::file_use)
+        self.shared.disk_reader.get().map_or_else(FileUse::default, SegmentReader::file_use)
     }
 
     /// Returns whether a write waits for space on the disk.
     pub fn waits_for_space(&self) -> bool {
-        self.shared.thread.is_waiting()
+        self.shared.writer_status.waits_for_space()
     }
 
     /// Makes writes fail that wait for space on the disk, because the node stops.
-    pub fn stop_waiting(&self) {
-        self.shared.thread.close();
+    pub fn stop_waiting_for_space(&self) {
+        self.shared.writer_status.set_closing();
     }
 
     /// Writes everything that is still only in memory, then ends the writer thread.
     pub async fn close(&self) -> io::Result<()> {
-        self.stop_waiting();
+        self.stop_waiting_for_space();
         self.write_and_wait(Change::Close).await
     }
 
     pub(super) async fn write_and_wait(&self, change: Change) -> io::Result<()> {
-        let (done, response) = oneshot::channel();
-        self.send(Op::Write { change, done })?;
-        response.await.map_err(|_| self.stopped())?
+        let (reply, response) = oneshot::channel();
+        self.send(WriterOp::Write { change, reply })?;
+        response.await.map_err(|_| self.writer_stopped_error())?
     }
 
     /// Returns a handle with which the supervisor checks that the writer thread makes progress.
-    pub fn watched(&self) -> WatchedThread {
-        let (pulse, queue) = (Arc::clone(&self.shared.thread.pulse), self.queue.clone());
-        let requested = Arc::clone(&pulse);
+    pub fn watched_thread(&self) -> WatchedThread {
+        let (progress, queue) = (Arc::clone(&self.shared.writer_status.progress), self.writer_queue.clone());
+        let requested = Arc::clone(&progress);
         let poke = move || {
             requested.count_request();
-            if queue.try_send(Op::Poke).is_err() {
-                requested.done(1);
+            if queue.try_send(WriterOp::LivenessProbe).is_err() {
+                requested.count_completed(1);
             }
         };
-        WatchedThread { pulse, poke: Box::new(poke) }
+        WatchedThread { progress, send_probe: Box::new(poke) }
     }
 
-    fn send(&self, op: Op) -> io::Result<()> {
-        self.shared.thread.pulse.count_request();
-        self.queue.send(op).map_err(|_| self.stopped())
+    fn send(&self, op: WriterOp) -> io::Result<()> {
+        self.shared.writer_status.progress.count_request();
+        self.writer_queue.send(op).map_err(|_| self.writer_stopped_error())
     }
 
-    fn stopped(&self) -> io::Error {
-        let failed = self.shared.lock().failed.clone();
+    fn writer_stopped_error(&self) -> io::Error {
+        let failed = self.shared.lock().failure_reason.clone();
         io::Error::other(failed.unwrap_or_else(|| "the log writer was closed".to_owned()))
     }
 }
@@ -169,7 +169,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.shared.lock().committed.0)
+        Ok(self.shared.lock().committed_and_is_dirty.0)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed) -> Result<(), io::Error>
@@ -189,7 +189,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 self.shared.start_commit_timer(&mut inner, last.log_id.index);
             }
         }
-        self.send(Op::Append { entries, done: callback })
+        self.send(WriterOp::Append { entries, on_flushed: callback })
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
@@ -203,7 +203,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.write_and_wait(Change::Truncate(last_log_id)).await?;
         // The durable index changes only now: until the flush, the writer may still report older entries as durable.
         let mut inner = self.shared.lock();
-        inner.durable = inner.durable.min(last_log_id.map_or(0, |id| id.index));
+        inner.durable_index = inner.durable_index.min(last_log_id.map_or(0, |id| id.index));
         Ok(())
     }
 
@@ -215,7 +215,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             inner.tail.purge(log_id.index);
             inner.sizes.purge(log_id.index);
         }
-        self.send(Op::WriteNoWait(Change::Purge(log_id)))
+        self.send(WriterOp::WriteNoWait(Change::Purge(log_id)))
     }
 }
 
@@ -237,7 +237,7 @@ impl LogReader {
         }
         let (tail_first, mut newest) = {
             let inner = self.shared.lock();
-            let first = inner.tail.first();
+            let first = inner.tail.first_index();
             match first {
                 Some(first) if first <= start => return Ok(inner.tail.range(start, end, bytes_max)),
                 Some(first) if first < end => (first, inner.tail.range(first, end, bytes_max)),
@@ -259,7 +259,7 @@ impl LogReader {
     /// Reads from disk like [`LogReader::read`]. Also returns whether the byte budget was not exhausted.
     fn read_disk(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<(Vec<Entry>, bool)> {
         let (mut entries, mut bytes, mut complete) = (Vec::new(), 0, true);
-        let Some(disk) = self.shared.disk.get() else { return Ok((entries, complete)) };
+        let Some(disk) = self.shared.disk_reader.get() else { return Ok((entries, complete)) };
         let mut next = None;
         disk.read(start, end, &mut |entry: Entry| {
             let index = entry.log_id.index;

@@ -17,23 +17,23 @@ pub(in crate::storage) struct LogSummary {
     /// The identity of the node.
     pub(in crate::storage) identity: Option<Identity>,
     /// The number of entries that were read.
-    pub(super) entries: u64,
+    pub(super) entry_count: u64,
 }
 
 impl LogSummary {
     /// Returns the end of the log: its last entry, or the last purged one if there is no entry.
-    pub(super) fn end(&self) -> Option<LogId> {
+    pub(super) fn last_or_purged_id(&self) -> Option<LogId> {
         self.last.max(self.last_purged)
     }
 
     /// Returns the index of the first entry that was not purged.
-    pub(super) fn first(&self) -> u64 {
+    pub(super) fn first_index(&self) -> u64 {
         self.last_purged.map_or(0, |id| id.index + 1)
     }
 
     /// Whether the node of this log never became a member of a cluster.
     pub(super) fn is_unused(&self) -> bool {
-        self.identity.is_none() && self.vote.is_none() && self.end().is_none()
+        self.identity.is_none() && self.vote.is_none() && self.last_or_purged_id().is_none()
     }
 }
 

@@ -29,7 +29,7 @@ impl Tail {
     }
 
     /// Returns the index of the oldest entry in memory.
-    pub(super) fn first(&self) -> Option<u64> {
+    pub(super) fn first_index(&self) -> Option<u64> {
         self.entries.front().map(|e| e.log_id.index)
     }
 
@@ -48,14 +48,14 @@ impl Tail {
 
     /// Frees memory by removing entries up to `durable`.
     pub(super) fn shrink(&mut self, durable: u64) {
-        while self.bytes > self.bytes_max && self.first().is_some_and(|first| first <= durable) {
+        while self.bytes > self.bytes_max && self.first_index().is_some_and(|first| first <= durable) {
             self.pop_front();
         }
     }
 
     /// Removes entries up to and including `index`.
     pub(super) fn purge(&mut self, index: u64) {
-        while self.first().is_some_and(|first| first <= index) {
+        while self.first_index().is_some_and(|first| first <= index) {
             self.pop_front();
         }
     }
@@ -73,7 +73,7 @@ impl Tail {
 
     /// Returns the entries `[start, end)` that are in memory, up to `bytes_max` bytes (at least one).
     pub(super) fn range(&self, start: u64, end: u64, bytes_max: usize) -> Vec<Entry> {
-        let Some(first) = self.first() else { return Vec::new() };
+        let Some(first) = self.first_index() else { return Vec::new() };
         let skip = usize::try_from(start.saturating_sub(first)).expect("an offset into memory fits usize");
         let mut bytes = 0;
         let mut found = Vec::new();
@@ -97,14 +97,14 @@ impl Tail {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft_types::{CommittedLeaderId, LogId, Proposal};
+    use crate::raft_types::{CommittedLeaderId, EncodedCommand, LogId};
     use bytes::Bytes;
 
     fn entry(index: u64) -> Entry {
         let leader = CommittedLeaderId { term: 1, node_id: 1 };
         Entry {
             log_id: LogId::new(leader, index),
-            payload: EntryPayload::Normal(Proposal(Bytes::from_static(&[0; 100]))),
+            payload: EntryPayload::Normal(EncodedCommand(Bytes::from_static(&[0; 100]))),
         }
     }
 
@@ -117,7 +117,7 @@ mod tests {
         let mut tail = Tail::new(0);
         (5..10).for_each(|i| tail.push(entry(i)));
         tail.shrink(6);
-        assert_eq!(tail.first(), Some(7));
+        assert_eq!(tail.first_index(), Some(7));
         assert_eq!(indexes(&tail.range(7, 9, usize::MAX)), [7, 8]);
     }
 
@@ -130,6 +130,6 @@ mod tests {
         tail.truncate_after(Some(3));
         assert_eq!(indexes(&tail.range(2, 6, usize::MAX)), [2, 3]);
         tail.truncate_after(None);
-        assert_eq!((tail.first(), tail.bytes), (None, 0));
+        assert_eq!((tail.first_index(), tail.bytes), (None, 0));
     }
 }

@@ -2,9 +2,11 @@
 
 use super::summary::LogSummary;
 use super::{lmdb, segments};
-use crate::raft_types::{CommittedLeaderId, Entry, EntryPayload, IOFlushed, LeaderId, LogId, LogState, Proposal, Vote};
+use crate::raft_types::{
+    CommittedLeaderId, EncodedCommand, Entry, EntryPayload, IOFlushed, LeaderId, LogId, LogState, Vote,
+};
 use crate::storage::tests::{open, refused};
-use crate::storage::{Identity, Storage, member_name, needs_newer, offline_recovery};
+use crate::storage::{Identity, Storage, member_name, newer_version_reason, offline_recovery};
 use bytes::Bytes;
 use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, StorageHelper};
@@ -53,7 +55,7 @@ async fn durable_state(storage: &mut Storage) -> DurableState {
 async fn fill(storage: &mut Storage) {
     storage.become_member(identity()).await.unwrap();
     storage.log.save_vote(&vote()).await.unwrap();
-    append(storage, 0..=40, EntryPayload::Normal(Proposal(Bytes::from(vec![7; 1000])))).await;
+    append(storage, 0..=40, EntryPayload::Normal(EncodedCommand(Bytes::from(vec![7; 1000])))).await;
     storage.log.purge(id(9)).await.unwrap();
     storage.log.truncate_after(Some(id(30))).await.unwrap();
     storage.log.save_committed(Some(id(25))).await.unwrap();
@@ -71,8 +73,8 @@ async fn write_lmdb_log(dir: &Path) {
         ..LogSummary::default()
     };
     // Purged entries were deleted a little later.
-    let payload = EntryPayload::Normal(Proposal(Bytes::from(vec![7; 1000])));
-    lmdb::testing::write(&dir.join("raft"), &log, &entries(5..=30, &payload));
+    let payload = EntryPayload::Normal(EncodedCommand(Bytes::from(vec![7; 1000])));
+    lmdb::testing::write_test_log(&dir.join("raft"), &log, &entries(5..=30, &payload));
 }
 
 fn entries(indexes: std::ops::RangeInclusive<u64>, payload: &EntryPayload) -> Vec<Entry> {
@@ -107,7 +109,7 @@ async fn the_log_of_an_old_cluster_moves_into_segments() {
     write_lmdb_log(dir.path()).await;
     assert_eq!(member_name(dir.path()).as_deref(), Some("n1"));
     let looked = offline_recovery::inspect_node(dir.path()).unwrap();
-    assert_eq!((looked.identity, looked.last, looked.purged), (Some(identity()), Some(id(30)), Some(id(9))));
+    assert_eq!((looked.identity, looked.last, looked.last_purged), (Some(identity()), Some(id(30)), Some(id(9))));
     // An earlier start was interrupted.
     fs::create_dir_all(dir.path().join("raft/log.tmp")).unwrap();
     fs::write(dir.path().join("raft/log.tmp/00000000000000000001.wal"), "half").unwrap();
@@ -122,7 +124,7 @@ async fn the_log_of_an_old_cluster_moves_into_segments() {
     drop(storage);
     assert_eq!(member_name(dir.path()).as_deref(), Some("n1"));
     let looked = offline_recovery::inspect_node(dir.path()).unwrap();
-    assert_eq!((looked.identity, looked.last, looked.purged), (Some(identity()), Some(id(32)), Some(id(9))));
+    assert_eq!((looked.identity, looked.last, looked.last_purged), (Some(identity()), Some(id(32)), Some(id(9))));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,7 +176,7 @@ async fn a_missing_log_is_not_recreated() {
     assert!(before > 0 && !log.exists());
     fs::write(dir.path().join("raft/data.mdb"), "The raft log of this node is in another place.").unwrap();
     let error = refused(dir.path());
-    assert!(needs_newer(&error).is_some_and(|why| why.contains("in another place")), "{error}");
+    assert!(newer_version_reason(&error).is_some_and(|why| why.contains("in another place")), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -182,7 +184,7 @@ async fn an_unused_log_in_the_old_format_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let raft = dir.path().join("raft");
     // A node that waited for `konsulctl cluster join` left this.
-    lmdb::testing::write(&raft, &LogSummary::default(), &[]);
+    lmdb::testing::write_test_log(&raft, &LogSummary::default(), &[]);
     let mut storage = open(dir.path());
     assert_eq!(fs::read_dir(&raft).unwrap().count(), 0);
     storage.become_member(identity()).await.unwrap();
@@ -195,7 +197,7 @@ async fn a_commit_index_ahead_of_the_log_does_not_keep_a_node_from_starting() {
     let dir = tempfile::tempdir().unwrap();
     // A crash of the machine left this if the entries of a long queue were not written yet.
     let log = LogSummary { committed: Some(id(9)), identity: Some(identity()), ..LogSummary::default() };
-    lmdb::testing::write(&dir.path().join("raft"), &log, &entries(0..=5, &EntryPayload::Blank));
+    lmdb::testing::write_test_log(&dir.path().join("raft"), &log, &entries(0..=5, &EntryPayload::Blank));
 
     let mut storage = open(dir.path());
     assert_eq!(storage.log.read_committed().await.unwrap(), Some(id(5)));
@@ -209,7 +211,7 @@ async fn segments_that_were_purged_are_used_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut storage = open(dir.path());
     storage.become_member(identity()).await.unwrap();
-    let payload = EntryPayload::Normal(Proposal(Bytes::from(vec![7; MIB])));
+    let payload = EntryPayload::Normal(EncodedCommand(Bytes::from(vec![7; MIB])));
     for round in 0..20 {
         let first = round * 4;
         append(&mut storage, first..=first + 3, payload.clone()).await;

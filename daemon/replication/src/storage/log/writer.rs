@@ -5,7 +5,7 @@
 
 use super::change::Change;
 use super::disk::DiskLog;
-use super::shared::Shared;
+use super::shared::SharedLog;
 use super::tail::memory_bytes;
 use crate::raft_types::{Entry, IOFlushed, LogId};
 use crate::telemetry::events;
@@ -15,20 +15,20 @@ use std::time::Instant;
 use tokio::sync::oneshot;
 
 /// An operation for the thread.
-pub(super) enum Op {
+pub(super) enum WriterOp {
     Append {
         entries: Vec<Entry>,
-        done: IOFlushed,
+        on_flushed: IOFlushed,
     },
     /// A change whose caller waits for the flush.
     Write {
         change: Change,
-        done: oneshot::Sender<io::Result<()>>,
+        reply: oneshot::Sender<io::Result<()>>,
     },
     /// A change whose caller does not wait.
     WriteNoWait(Change),
     /// No change. The supervisor checks that the thread answers.
-    Poke,
+    LivenessProbe,
 }
 
 /// Upper bounds of one write, so that the first caller of a long queue does not wait for the last.
@@ -37,11 +37,11 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 
 pub(super) struct LogWriter {
     log: DiskLog,
-    shared: Arc<Shared>,
-    queue: mpsc::Receiver<Op>,
+    shared: Arc<SharedLog>,
+    queue: mpsc::Receiver<WriterOp>,
     /// The end of the log on disk, including the changes that are being written.
-    end: Option<LogId>,
-    purged: Option<LogId>,
+    last_log_id: Option<LogId>,
+    last_purged: Option<LogId>,
 }
 
 enum Completion {
@@ -53,125 +53,128 @@ enum Completion {
 #[derive(Default)]
 struct WriteBatch {
     changes: Vec<Change>,
-    done: Vec<Completion>,
-    ops: u64,
-    entries: usize,
+    completions: Vec<Completion>,
+    op_count: u64,
+    entry_count: usize,
     bytes: usize,
-    last: Option<u64>,
-    close: bool,
+    last_index: Option<u64>,
+    closes_log: bool,
 }
 
 impl WriteBatch {
     fn is_full(&self) -> bool {
-        self.entries >= BATCH_ENTRIES_MAX || self.bytes >= BATCH_BYTES_MAX || self.close
+        self.entry_count >= BATCH_ENTRIES_MAX || self.bytes >= BATCH_BYTES_MAX || self.closes_log
     }
 }
 
 impl LogWriter {
-    pub(super) fn new(log: DiskLog, shared: Arc<Shared>, queue: mpsc::Receiver<Op>) -> LogWriter {
-        let (purged, end) = {
+    pub(super) fn new(log: DiskLog, shared: Arc<SharedLog>, queue: mpsc::Receiver<WriterOp>) -> LogWriter {
+        let (last_purged, last_log_id) = {
             let inner = shared.lock();
             (inner.last_purged, inner.last)
         };
-        LogWriter { log, shared, queue, end, purged }
+        LogWriter { log, shared, queue, last_log_id, last_purged }
     }
 
     /// Runs until the log is closed or a write fails. After a failure nothing more is acknowledged: the content of the page cache
     /// cannot be trusted after a failed flush, so the process must end.
     pub(super) fn run(self) {
-        let pulse = Arc::clone(&self.shared.thread.pulse);
+        let pulse = Arc::clone(&self.shared.writer_status.progress);
         pulse.bind_thread();
-        self.work();
+        self.write_until_closed();
         // The log was closed, or the node is about to stop.
-        pulse.retire();
+        pulse.mark_exited();
     }
 
-    fn work(mut self) {
+    fn write_until_closed(mut self) {
         loop {
             let Ok(first) = self.queue.recv() else { return };
-            if matches!(first, Op::Poke) {
-                self.shared.thread.pulse.done(1);
+            if matches!(first, WriterOp::LivenessProbe) {
+                self.shared.writer_status.progress.count_completed(1);
                 continue;
             }
-            let collected = self.collect(first);
+            let collected = self.collect_batch(first);
             let started = Instant::now();
             if let Err(error) = self.write(&collected.changes) {
-                return self.fail(&error, collected.done);
+                return self.fail(&error, collected.completions);
             }
-            let metrics = &self.shared.thread.metrics;
+            let metrics = &self.shared.writer_status.metrics;
             metrics.log_fsync_seconds.observe(started.elapsed().as_secs_f64());
-            if let Some(last) = collected.last {
-                metrics.log.batch_entries.observe(f64::from(u32::try_from(collected.entries).unwrap_or(u32::MAX)));
+            if let Some(last) = collected.last_index {
+                metrics
+                    .log
+                    .entries_per_batch
+                    .observe(f64::from(u32::try_from(collected.entry_count).unwrap_or(u32::MAX)));
                 self.shared.set_durable(last);
             }
-            complete_all(collected.done);
-            self.shared.thread.pulse.done(collected.ops);
-            if collected.close {
+            complete_all(collected.completions);
+            self.shared.writer_status.progress.count_completed(collected.op_count);
+            if collected.closes_log {
                 return;
             }
         }
     }
 
     fn write(&mut self, changes: &[Change]) -> io::Result<()> {
-        if let Some(reader) = self.log.write(changes, &self.shared.thread)? {
+        if let Some(reader) = self.log.write(changes, &self.shared.writer_status)? {
             self.shared.set_reader(reader);
         }
         Ok(())
     }
 
     /// Takes the operations that wait, up to the limits of one write.
-    fn collect(&mut self, first: Op) -> WriteBatch {
+    fn collect_batch(&mut self, first: WriterOp) -> WriteBatch {
         let mut collected = WriteBatch::default();
         let mut next = Some(first);
         while let Some(op) = next.take() {
-            self.take(op, &mut collected);
+            self.add_to_batch(op, &mut collected);
             next = if collected.is_full() { None } else { self.queue.try_recv().ok() };
         }
         // The commit index costs nothing, because it is added to a write that happens anyway. It is never ahead of the entries: those of a
         // long queue may be written later, or not at all if the machine stops.
-        if let Some(committed) = self.shared.take_committed(self.end) {
+        if let Some(committed) = self.shared.take_unwritten_commit(self.last_log_id) {
             collected.changes.push(Change::Committed(committed));
         }
-        if collected.close {
+        if collected.closes_log {
             collected.changes.push(Change::Close);
         }
         collected
     }
 
-    fn take(&mut self, op: Op, collected: &mut WriteBatch) {
-        collected.ops += 1;
+    fn add_to_batch(&mut self, op: WriterOp, collected: &mut WriteBatch) {
+        collected.op_count += 1;
         let mut change = match op {
-            Op::Append { entries, done } => {
-                collected.done.push(Completion::Flushed(done));
-                collected.entries += entries.len();
+            WriterOp::Append { entries, on_flushed } => {
+                collected.completions.push(Completion::Flushed(on_flushed));
+                collected.entry_count += entries.len();
                 collected.bytes += entries.iter().map(memory_bytes).sum::<usize>();
                 Change::Append(entries)
             }
-            Op::Write { change, done } => {
-                collected.done.push(Completion::Reply(done));
+            WriterOp::Write { change, reply: on_flushed } => {
+                collected.completions.push(Completion::Reply(on_flushed));
                 change
             }
-            Op::WriteNoWait(change) => change,
-            Op::Poke => return,
+            WriterOp::WriteNoWait(change) => change,
+            WriterOp::LivenessProbe => return,
         };
         match &mut change {
             Change::Append(entries) => {
                 if let Some(last) = entries.last() {
-                    collected.last = Some(last.log_id.index);
-                    self.end = Some(last.log_id);
+                    collected.last_index = Some(last.log_id.index);
+                    self.last_log_id = Some(last.log_id);
                 }
             }
             Change::Truncate(after) => {
-                *after = (*after).max(self.purged);
-                self.end = *after;
+                *after = (*after).max(self.last_purged);
+                self.last_log_id = *after;
             }
             Change::Purge(upto) => {
-                self.purged = self.purged.max(Some(*upto));
-                self.end = self.end.max(Some(*upto));
+                self.last_purged = self.last_purged.max(Some(*upto));
+                self.last_log_id = self.last_log_id.max(Some(*upto));
             }
             Change::Close => {
                 // Closing is written last, after the commit index.
-                collected.close = true;
+                collected.closes_log = true;
                 return;
             }
             Change::Vote(_) | Change::Committed(_) | Change::Identity(_) => {}

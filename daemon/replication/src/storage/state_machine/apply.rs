@@ -6,14 +6,14 @@
 //! writes each changed page with a system call, and the keys of a long transaction share most of their pages.
 
 use super::StateStore;
-use super::jobs::{ApplyItem, ApplyItems, Jobs};
+use super::jobs::{ApplyItem, ApplyItems, JobReceiver};
 use crate::raft_types::{EntryPayload, StoredMembership};
 use crate::storage::commit_times::EntryTimes;
 use crate::storage::full_disk::entries_for_attempt;
 use crate::storage::generation::is_damage;
 use crate::storage::{apply_view, codec};
 use crate::telemetry::chain;
-use konsul_state::{Batch, Changes, Index, Outcome, StateError, Store, Times, Writer};
+use konsul_state::{Batch, Changes, CommandTimes, Index, Outcome, StateError, Store, Writer};
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -22,128 +22,158 @@ const RESULT_BYTES_MAX: usize = 16 << 20;
 /// How long a transaction takes further entries. A query that already waits for a key may be woken this much later.
 const TXN_DURATION_MAX: Duration = Duration::from_millis(20);
 /// A transaction that changed fewer keys is committed at once.
-const BUSY_KEYS_MIN: usize = 16;
+const DELAYED_COMMIT_KEYS_MIN: usize = 16;
 
 /// Entries that were applied one after the other.
-struct Applied {
+struct AppliedEntries {
     /// The index of the last one.
-    last: Index,
+    last_index: Index,
     outcomes: Vec<Outcome>,
     has_membership: bool,
 }
 
 /// Entries that were applied in one transaction.
-struct Committed {
+struct CommittedTxn {
     /// The index of the last one.
-    last: Index,
+    last_index: Index,
     /// The number of entries at the beginning whose callers were answered before the commit.
-    answered: usize,
+    acked_before_commit: usize,
     /// One for each of the remaining entries.
     outcomes: Vec<Outcome>,
-    times: Times,
+    times: CommandTimes,
     changes: Changes,
-    at_check_point: bool,
+    ends_at_check_point: bool,
     /// The time of the transaction, without that in which it waited for entries.
-    took: Duration,
+    busy_time: Duration,
 }
 
 /// The entries that are not committed yet.
-struct Pending<'j> {
-    run: ApplyItems,
-    jobs: &'j mut Jobs,
+struct PendingEntries<'j> {
+    items: ApplyItems,
+    jobs: &'j mut JobReceiver,
     /// Until when a transaction may wait for further entries.
-    open_until: Instant,
+    txn_deadline: Instant,
 }
 
 impl StateStore {
     /// Applies the entries of all jobs, until the node stops.
-    pub(super) fn apply_all(&self, mut jobs: Jobs) {
-        self.pulse.bind_thread();
+    pub(super) fn run_apply_loop(&self, mut jobs: JobReceiver) {
+        self.apply_progress.bind_thread();
         let mut ended = Instant::now();
-        while let Some(run) = jobs.next() {
+        while let Some(items) = jobs.next() {
             // After a pause, no further entries are expected.
-            let open_until = ended + TXN_DURATION_MAX;
-            let result = self.apply(Pending { run, jobs: &mut jobs, open_until });
+            let txn_deadline = ended + TXN_DURATION_MAX;
+            let result = self.apply(PendingEntries { items, jobs: &mut jobs, txn_deadline });
             // A node that stops applies these entries after its next start.
             if let Err(error) = result
-                && !self.generations.full_disk().is_closed()
+                && !self.generations.full_disk_retrier().is_closed()
             {
                 self.fail(error, jobs);
                 break;
             }
-            jobs.end(Ok(()));
+            jobs.finish_job(Ok(()));
             ended = Instant::now();
         }
-        self.pulse.retire();
+        self.apply_progress.mark_exited();
     }
 
     /// Applies entries in one transaction, unless a check point or large results end it early. Waits while the disk is full.
-    fn apply(&self, mut pending: Pending<'_>) -> Result<(), StateError> {
-        while !pending.run.is_empty() {
+    fn apply(&self, mut pending: PendingEntries<'_>) -> Result<(), StateError> {
+        while !pending.items.is_empty() {
             let current = self.current.load_full();
-            let write = |failed| self.commit(current.store(), &mut pending, failed);
-            let committed = self.generations.full_disk().write(&self.pulse, || current.trim(), write)?;
-            let Committed { last, answered, outcomes, times, changes, at_check_point, took } = committed;
-            self.facts.clock.applied(times);
-            if changes.cluster {
-                self.read_facts(&apply_view::open(current.store(), &self.pulse)?)?;
+            let write = |failed| self.apply_and_commit(current.store(), &mut pending, failed);
+            let committed = self.generations.full_disk_retrier().write_with_retry(
+                &self.apply_progress,
+                || current.trim(),
+                write,
+            )?;
+            let CommittedTxn {
+                last_index,
+                acked_before_commit,
+                outcomes,
+                times,
+                changes,
+                ends_at_check_point,
+                busy_time,
+            } = committed;
+            self.cluster_facts.clock.advance_to(times);
+            if changes.affects_cluster_metadata {
+                self.reload_cluster_facts(&apply_view::open(current.store(), &self.apply_progress)?)?;
             }
-            if at_check_point {
-                self.check_points.submit(last, apply_view::open(current.store(), &self.pulse)?);
+            if ends_at_check_point {
+                self.digester.submit(last_index, apply_view::open(current.store(), &self.apply_progress)?);
             }
             // The session must be in the queue before its client is answered, because the client may renew it at once.
-            self.session_times.changed(&changes.sessions);
+            self.session_expiry.apply_changes(&changes.sessions);
             // The transaction is committed, so a caller that is answered now will read its own write.
-            self.watches.publish(last, &changes);
-            let count = answered + send_outcomes(&mut pending.run[answered..], outcomes);
-            pending.run.drain(..count);
-            self.metrics.store_commit_seconds.observe(took.as_secs_f64());
+            self.watches.publish(last_index, &changes);
+            let count = acked_before_commit + send_outcomes(&mut pending.items[acked_before_commit..], outcomes);
+            pending.items.drain(..count);
+            self.metrics.store_commit_seconds.observe(busy_time.as_secs_f64());
         }
         Ok(())
     }
 
     /// Applies entries from the first one on, and commits them. After an error nothing has changed, and they can be applied again. `failed`:
     /// the number of such attempts.
-    fn commit(&self, store: &Store, pending: &mut Pending<'_>, failed: u32) -> Result<Committed, StateError> {
-        let Pending { run, jobs, open_until } = pending;
+    fn apply_and_commit(
+        &self,
+        store: &Store,
+        pending: &mut PendingEntries<'_>,
+        failed: u32,
+    ) -> Result<CommittedTxn, StateError> {
+        let PendingEntries { items, jobs, txn_deadline } = pending;
         let mut resumed = Instant::now();
-        let mut took = Duration::ZERO;
+        let mut busy_time = Duration::ZERO;
         let mut batch = store.batch()?;
         // An old page at the root of the file shows an earlier state, which matches its own checksum.
-        if batch.applied() < self.watches.applied() {
+        if batch.applied() < self.watches.applied_index() {
             return Err(StateError::Damaged { what: "it has lost its last commits" });
         }
-        let mut next = 0..entries_for_attempt(run.len(), failed);
-        let (last, outcomes) = loop {
-            let Applied { last, outcomes, has_membership } = self.apply_each(&mut batch, &run[next.clone()])?;
-            let Some(keys) = batch.only_changed_keys().filter(|_| !has_membership) else { break (last, outcomes) };
-            self.watches.mark_acked(last);
-            next.start += send_outcomes(&mut run[next.clone()], outcomes);
-            let may_wait = failed == 0 && next.is_empty() && keys >= BUSY_KEYS_MIN;
-            took += resumed.elapsed();
-            let more = may_wait.then(|| jobs.wait_for_more(*open_until, || self.watches.is_awaited(last)));
+        let mut next = 0..entries_for_attempt(items.len(), failed);
+        let (last_index, outcomes) = loop {
+            let AppliedEntries { last_index, outcomes, has_membership } =
+                self.apply_each(&mut batch, &items[next.clone()])?;
+            let Some(keys) = batch.change_count_if_kv_only().filter(|_| !has_membership) else {
+                break (last_index, outcomes);
+            };
+            self.watches.mark_acked(last_index);
+            next.start += send_outcomes(&mut items[next.clone()], outcomes);
+            let may_wait = failed == 0 && next.is_empty() && keys >= DELAYED_COMMIT_KEYS_MIN;
+            busy_time += resumed.elapsed();
+            let more = may_wait.then(|| jobs.wait_for_more(*txn_deadline, || self.watches.is_awaited(last_index)));
             resumed = Instant::now();
-            let Some(more) = more.flatten() else { break (last, Vec::new()) };
-            run.extend(more);
-            next.end = run.len();
+            let Some(more) = more.flatten() else { break (last_index, Vec::new()) };
+            items.extend(more);
+            next.end = items.len();
         };
-        let times = batch.times();
-        let at_check_point = batch.is_at_check_point();
-        let changes = self.pulse.io(|| batch.commit())?;
-        took += resumed.elapsed();
-        Ok(Committed { last, answered: next.start, outcomes, times, changes, at_check_point, took })
+        let times = batch.last_command_times();
+        let ends_at_check_point = batch.is_at_check_point();
+        let changes = self.apply_progress.track_disk_io(|| batch.commit())?;
+        busy_time += resumed.elapsed();
+        Ok(CommittedTxn {
+            last_index,
+            acked_before_commit: next.start,
+            outcomes,
+            times,
+            changes,
+            ends_at_check_point,
+            busy_time,
+        })
     }
 
     /// Applies entries until a check point or large results end the transaction, and stores the position of the last one.
-    fn apply_each(&self, batch: &mut Batch<'_>, entries: &[ApplyItem]) -> Result<Applied, StateError> {
-        let began = EntryTimes::begin();
+    fn apply_each(&self, batch: &mut Batch<'_>, entries: &[ApplyItem]) -> Result<AppliedEntries, StateError> {
+        let began = EntryTimes::now_if_tracing();
         let mut outcomes = Vec::with_capacity(entries.len());
         let mut membership = None;
         for (entry, responder) in entries {
             let index = Index::new(entry.log_id.index);
             outcomes.push(match &entry.payload {
                 EntryPayload::Normal(proposal) if responder.is_some() => batch.apply(index, &proposal.0)?,
-                EntryPayload::Normal(proposal) => batch.replay(index, &proposal.0).map(|()| Outcome::None)?,
+                EntryPayload::Normal(proposal) => {
+                    batch.apply_without_outcome(index, &proposal.0).map(|()| Outcome::None)?
+                }
                 EntryPayload::Blank => Outcome::None,
                 EntryPayload::Membership(members) => {
                     let mut out = Writer::new();
@@ -156,18 +186,18 @@ impl StateStore {
                 break;
             }
         }
-        let (last, _) = entries[..outcomes.len()].last().expect("a run has at least one entry");
+        let (last_index, _) = entries[..outcomes.len()].last().expect("a run has at least one entry");
         let mut id = Writer::new();
-        codec::put_log_id(&mut id, &last.log_id);
-        let last = Index::new(last.log_id.index);
-        batch.set_position(last, &id.into_vec(), membership.as_deref())?;
+        codec::put_log_id(&mut id, &last_index.log_id);
+        let last_index = Index::new(last_index.log_id.index);
+        batch.set_raft_position(last_index, &id.into_vec(), membership.as_deref())?;
         // The times must be known before the callers are answered, because they may read them.
-        self.apply_times.end(last.get(), began);
-        Ok(Applied { last, outcomes, has_membership: membership.is_some() })
+        self.apply_times.record_period(last_index.get(), began);
+        Ok(AppliedEntries { last_index, outcomes, has_membership: membership.is_some() })
     }
 
     /// Stops the node, because entries cannot be applied.
-    fn fail(&self, error: StateError, mut jobs: Jobs) {
+    fn fail(&self, error: StateError, mut jobs: JobReceiver) {
         let why = chain(&error);
         tracing::error!(error = why, "cannot apply to the state; the node stops");
         self.record_version_error(&error);
@@ -176,7 +206,7 @@ impl StateStore {
             self.generations.distrust(&why);
         }
         // openraft takes the entries of an open transaction for applied, and would not notice the error before the next ones.
-        if !jobs.end(Err(io::Error::other(error))) {
+        if !jobs.finish_job(Err(io::Error::other(error))) {
             self.generations.distrust(&why);
         }
     }

@@ -13,11 +13,11 @@ use std::time::Instant;
 
 impl StateStore {
     /// Verifies a snapshot and gives its file the final name.
-    pub(super) fn adopt(&self, meta: &SnapshotMeta, file: SnapshotFile) -> io::Result<VerifiedSnapshot> {
+    pub(super) fn verify_and_publish(&self, meta: &SnapshotMeta, file: SnapshotFile) -> io::Result<VerifiedSnapshot> {
         let path = file.path.clone();
-        let read = if self.is_continued_by(&file)? {
+        let read = if self.is_index_jump_snapshot(&file)? {
             // This process has just written and synced the file.
-            snapshot::peek(&path).map(|peeked| VerifiedSnapshot { file, ..peeked })
+            snapshot::read_unverified(&path).map(|peeked| VerifiedSnapshot { file, ..peeked })
         } else {
             snapshot::verify(&path, Some(&self.metrics))
         };
@@ -26,31 +26,31 @@ impl StateStore {
             let why = "it differs from the announced snapshot".to_owned();
             return Err(io::Error::other(SnapshotError::Damaged { path, why }));
         }
-        verified.file = self.snapshots.adopt(&verified).map_err(io::Error::other)?;
+        verified.file = self.snapshots.publish_received(&verified).map_err(io::Error::other)?;
         Ok(verified)
     }
 
     /// Whether the snapshot was written from the current state, and differs from it only in what continuing the log changes.
-    fn is_continued_by(&self, file: &SnapshotFile) -> io::Result<bool> {
+    fn is_index_jump_snapshot(&self, file: &SnapshotFile) -> io::Result<bool> {
         let position = self.view().and_then(|view| position_of(&view)).map_err(io::Error::other)?.0;
-        Ok(position.is_some() && file.continues == position)
+        Ok(position.is_some() && file.index_jump_from == position)
     }
 
     /// Replaces the content with that of a verified snapshot. After a crash, either the old or the new content is in use.
     fn install(&self, verified: &VerifiedSnapshot) -> io::Result<()> {
         let index = verified.meta.last_log_id.map_or(Index::ZERO, |id| Index::new(id.index));
-        if self.is_continued_by(&verified.file)? {
-            self.continue_at(index, &verified.meta).map_err(io::Error::other)?;
+        if self.is_index_jump_snapshot(&verified.file)? {
+            self.jump_to_index(index, &verified.meta).map_err(io::Error::other)?;
         } else {
-            self.replace(verified)?;
+            self.replace_from_snapshot(verified)?;
         }
-        self.read_facts(&self.view().map_err(io::Error::other)?).map_err(io::Error::other)?;
-        self.watches.publish(index, &Changes { all: true, ..Changes::default() });
+        self.reload_cluster_facts(&self.view().map_err(io::Error::other)?).map_err(io::Error::other)?;
+        self.watches.publish(index, &Changes { affects_everything: true, ..Changes::default() });
         Ok(())
     }
 
     /// Changes the current state to that of the snapshot, which continues it. Large states are thus not written twice.
-    fn continue_at(&self, index: Index, meta: &SnapshotMeta) -> Result<(), StateError> {
+    fn jump_to_index(&self, index: Index, meta: &SnapshotMeta) -> Result<(), StateError> {
         let current = self.current.load_full();
         let mut batch = current.store().batch()?;
         batch.raise_lock_indexes(index)?;
@@ -58,7 +58,7 @@ impl StateStore {
     }
 
     /// Fills a new state with the content of the snapshot, and uses it instead of the current one.
-    fn replace(&self, verified: &VerifiedSnapshot) -> io::Result<()> {
+    fn replace_from_snapshot(&self, verified: &VerifiedSnapshot) -> io::Result<()> {
         let old = self.current.load_full();
         let fresh = self.generations.create_empty(Some(&old)).map_err(io::Error::other)?;
         snapshot::load(verified, fresh.store(), &self.metrics).map_err(|error| {
@@ -66,7 +66,7 @@ impl StateStore {
             io::Error::other(error)
         })?;
         fresh.store().batch().and_then(|batch| commit_at(batch, &verified.meta)).map_err(io::Error::other)?;
-        let fresh = self.generations.adopt(fresh).map_err(io::Error::other)?;
+        let fresh = self.generations.sync_and_activate(fresh).map_err(io::Error::other)?;
         let keep = self.generations.path_of(&fresh);
         self.current.store(Arc::new(fresh));
         // Views of the old content may still be open. Its files are unlinked, but the pages remain until the last view is closed.
@@ -77,11 +77,11 @@ impl StateStore {
     pub(super) fn install_if_space(&self, verified: VerifiedSnapshot) -> io::Result<bool> {
         let started = Instant::now();
         let installed = self.install(&verified);
-        let full_disk = self.generations.full_disk();
+        let full_disk = self.generations.full_disk_retrier();
         // After a failed flush only a restart helps.
         if let Err(error) = &installed
-            && self.distrusted().is_none()
-            && full_disk.has_caused(error)
+            && self.distrust_reason().is_none()
+            && full_disk.record_if_unwritable(error)
         {
             // Incomplete content must not occupy the disk that it did not fit.
             let current = self.current.load();
@@ -90,10 +90,10 @@ impl StateStore {
             return Ok(false);
         }
         full_disk.clear_waiting();
-        self.metrics.snapshots.count(SnapshotOp::Install, installed.is_ok(), started.elapsed());
+        self.metrics.snapshots.record_operation(SnapshotOp::Install, installed.is_ok(), started.elapsed());
         installed?;
-        self.set_newest(verified);
-        self.snapshots.retain().map_err(io::Error::other)?;
+        self.set_newest_snapshot(verified);
+        self.snapshots.prune().map_err(io::Error::other)?;
         Ok(true)
     }
 }
@@ -105,6 +105,6 @@ fn commit_at(mut batch: Batch<'_>, meta: &SnapshotMeta) -> Result<(), StateError
     codec::put_log_id(&mut id, &last);
     let mut membership = Writer::new();
     codec::put_stored_membership(&mut membership, &meta.last_membership);
-    batch.set_position(Index::new(last.index), &id.into_vec(), Some(&membership.into_vec()))?;
+    batch.set_raft_position(Index::new(last.index), &id.into_vec(), Some(&membership.into_vec()))?;
     batch.commit().map(drop)
 }

@@ -20,7 +20,7 @@ fn describe(pending: &PendingChange) -> String {
         Change::DeregisterService(id) => format!("-{id}"),
         Change::RegisterCheck(check) => format!("+{}", check.id),
         Change::DeregisterCheck(id) => format!("-+{id}"),
-        Change::Report { check_id, status, .. } => format!("{check_id}:{}", status.word()),
+        Change::Report { check_id, status, .. } => format!("{check_id}:{}", status.api_name()),
     };
     format!("{}/{name}", pending.token.as_deref().unwrap())
 }

@@ -9,7 +9,7 @@ use crate::http::protocol::body::{self, Body};
 use crate::http::protocol::headers::{self, name, value};
 use crate::http::proxy::forwarded_read::Digest;
 use crate::http::validity::Validity;
-use crate::raft::Contact;
+use crate::raft::LeaderContact;
 use crate::upstream::{Freshness, LastResponses, Upstream};
 use bytes::Bytes;
 use hyper::header::{AGE, HeaderValue};
@@ -67,7 +67,7 @@ impl CacheHit {
     pub(crate) fn into_response(self) -> Response<Body> {
         let mut response = self.response.map(Body::Full);
         let meta = response.headers_mut();
-        let contact = Contact::with_age(self.known_leader, self.age);
+        let contact = LeaderContact::with_staleness(self.known_leader, self.age);
         headers::add_last_contact(meta, contact);
         meta.insert(AGE, HeaderValue::from(self.age.as_secs()));
         if let Some(cache) = meta.get_mut(name::CACHE) {

@@ -23,7 +23,7 @@ fn response_at(index: u64) -> Response<Body> {
 
 /// Returns the same response from a server that has not heard a leader for this time.
 fn without_leader(mut response: Response<Body>, lag: Duration) -> Response<Body> {
-    let contact = Contact::with_age(false, lag);
+    let contact = LeaderContact::with_staleness(false, lag);
     headers::add_last_contact(response.headers_mut(), contact);
     response
 }

@@ -1,6 +1,6 @@
 //! Files with the data that a slow client has not read yet, so that the client does not hold a view of the state.
 
-use crate::durable::unnamed_file;
+use crate::durable::create_unnamed_file;
 use konsul_api::number::to_u64;
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
@@ -32,7 +32,7 @@ impl Spills {
     }
 
     pub(super) fn begin(&self) -> io::Result<Spill> {
-        Ok(Spill { file: unnamed_file(&self.dir)?, bytes: 0, used: Arc::clone(&self.used) })
+        Ok(Spill { file: create_unnamed_file(&self.dir)?, bytes: 0, used: Arc::clone(&self.used) })
     }
 }
 

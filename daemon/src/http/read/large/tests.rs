@@ -3,7 +3,7 @@
 use super::*;
 use crate::acl::Guard;
 use crate::http::HttpLimits;
-use crate::storage::Scratch;
+use crate::storage::ScratchState;
 use konsul_api::kv::KvEntry;
 use konsul_state::{Command, Index, KvBatch, KvWrite};
 use std::io::Read as _;
@@ -12,8 +12,8 @@ use std::io::Read as _;
 const LONG_VALUE_BYTES: usize = 200_000;
 
 /// Creates some thousand keys, one of them with a long value.
-fn state(dir: &Path) -> Scratch {
-    let scratch = Scratch::create(dir).unwrap();
+fn state(dir: &Path) -> ScratchState {
+    let scratch = ScratchState::create(dir).unwrap();
     let keys: Vec<String> = (0..3_000).map(|n| format!("t/{n:04}")).collect();
     let long = vec![b'x'; LONG_VALUE_BYTES];
     let value = |key: &String| if key == "t/1500" { &long[..] } else { &b"value"[..] };
@@ -26,7 +26,7 @@ fn state(dir: &Path) -> Scratch {
     scratch
 }
 
-fn open_view(scratch: &Scratch, part: Part, pretty: bool) -> Arc<SharedView> {
+fn open_view(scratch: &ScratchState, part: Part, pretty: bool) -> Arc<SharedView> {
     let parts = vec![Part::Text(b"[".to_vec()), part, Part::Text(b"]".to_vec())];
     let document = Document { parts, element_wrapper: ["", ""], pretty, guard: Guard::ALLOW_ALL };
     Arc::new(SharedView::new(scratch.store().view().unwrap(), document, Arc::default()))

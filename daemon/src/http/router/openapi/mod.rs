@@ -74,8 +74,8 @@ fn permission_text(acl: Acl) -> String {
         Acl::PerOperation => "by operation".to_owned(),
         Acl::CatalogRead => "node:read, service:read".to_owned(),
         Acl::CatalogWrite => "node:write, service:write".to_owned(),
-        Acl::Read(resource) => format!("{}:read", resource.word()),
-        Acl::Write(resource) => format!("{}:write", resource.word()),
+        Acl::Read(resource) => format!("{}:read", resource.keyword()),
+        Acl::Write(resource) => format!("{}:write", resource.keyword()),
         Acl::Management => "management".to_owned(),
     }
 }

@@ -5,7 +5,7 @@ use crate::go_format::object::{
     self, FieldContext, FieldList, JsonError, JsonType as _, Nanos, Object, nanos_or_empty,
 };
 use crate::http::protocol::error::ApiError;
-use konsul_api::acl::{Link, NodeIdentity, ServiceIdentity};
+use konsul_api::acl::{NodeIdentity, PolicyOrRoleLink, ServiceIdentity};
 use konsul_api::time::parse_rfc3339;
 
 /// The fields of a token, a policy or a role.
@@ -18,8 +18,8 @@ pub(super) struct Body {
     pub(super) description: String,
     pub(super) rules: String,
     pub(super) datacenters: Vec<String>,
-    pub(super) policies: Vec<Link>,
-    pub(super) roles: Vec<Link>,
+    pub(super) policies: Vec<PolicyOrRoleLink>,
+    pub(super) roles: Vec<PolicyOrRoleLink>,
     pub(super) services: Vec<ServiceIdentity>,
     pub(super) nodes: Vec<NodeIdentity>,
     pub(super) local: bool,
@@ -159,7 +159,7 @@ fn response_only_fields(list: &mut FieldList<'_>) {
     list.scope();
 }
 
-impl Object<'_> for Link {
+impl Object<'_> for PolicyOrRoleLink {
     const NAME: &'static str = "ACLLink";
 
     fn fields(&mut self, list: &mut FieldList<'_>) {
@@ -208,7 +208,7 @@ mod tests {
         let token = konsul_api::acl::Token {
             accessor_id: "a".into(),
             secret_id: "<hidden>".into(),
-            policies: vec![Link { id: "p".into(), name: "n".into() }],
+            policies: vec![PolicyOrRoleLink { id: "p".into(), name: "n".into() }],
             service_identities: vec![ServiceIdentity { service_name: "web".into(), datacenters: vec!["dc1".into()] }],
             node_identities: vec![NodeIdentity { node_name: "n1".into(), datacenter: "dc1".into() }],
             expiration_time: Some("2030-01-01T00:00:00Z".into()),

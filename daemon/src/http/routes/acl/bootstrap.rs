@@ -13,7 +13,7 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Upload};
 use crate::raft::Consistency;
 use konsul_api::acl::{BootstrapResponse, Mode, Token};
-use konsul_state::{AclToken, AclWrite, EnableAcl, MANAGEMENT, View};
+use konsul_state::{AclToken, AclWrite, EnableAcl, MANAGEMENT_POLICY_ID, View};
 use uuid::Uuid;
 
 /// Returns the mode that takes effect with the first token, if the client names one.
@@ -30,7 +30,7 @@ async fn requested_mode(context: &Context, request: &ApiRequest<'_>) -> Result<O
 }
 
 fn refuse_if_bootstrapped(view: &View) -> Result<(), ApiError> {
-    let Some(at) = view.acl_bootstrapped()? else { return Ok(()) };
+    let Some(at) = view.acl_bootstrap_index()? else { return Ok(()) };
     Err(ApiError::forbidden(format!("Permission denied: ACL bootstrap no longer allowed (reset index: {at})")))
 }
 
@@ -55,9 +55,9 @@ pub(super) async fn bootstrap(context: &Context, request: &ApiRequest<'_>, body:
     let (accessor, secret_id) = (Uuid::new_v4(), secret_of(body).await?);
     let row = AclToken {
         accessor: accessor.into_bytes(),
-        secret: permissions::hash(secret_id.as_bytes()),
+        secret_hash: permissions::hash(secret_id.as_bytes()),
         description: "Bootstrap Token (Global Management)",
-        policies: vec![MANAGEMENT],
+        policies: vec![MANAGEMENT_POLICY_ID],
         created_ms: context.host.clock.wall().as_millis(),
         ..AclToken::default()
     };

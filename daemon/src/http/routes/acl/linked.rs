@@ -3,12 +3,12 @@
 use super::id_text;
 use super::named::NamedObject;
 use crate::http::protocol::error::ApiError;
-use konsul_api::acl::{Link, NodeIdentity, ServiceIdentity};
+use konsul_api::acl::{NodeIdentity, PolicyOrRoleLink, ServiceIdentity};
 use konsul_state::{Identities, View};
 use uuid::Uuid;
 
 /// Resolves the links in a request to ids, without duplicates.
-pub(super) fn resolve_ids<N: NamedObject>(view: &View, links: &[Link]) -> Result<Vec<[u8; 16]>, ApiError> {
+pub(super) fn resolve_ids<N: NamedObject>(view: &View, links: &[PolicyOrRoleLink]) -> Result<Vec<[u8; 16]>, ApiError> {
     let mut ids = Vec::new();
     for link in links {
         let id = if link.id.is_empty() {
@@ -28,10 +28,10 @@ pub(super) fn resolve_ids<N: NamedObject>(view: &View, links: &[Link]) -> Result
 }
 
 /// Converts ids to the links of a response. Deleted objects are left out.
-pub(super) fn links<N: NamedObject>(view: &View, ids: &[[u8; 16]]) -> Result<Vec<Link>, ApiError> {
+pub(super) fn links<N: NamedObject>(view: &View, ids: &[[u8; 16]]) -> Result<Vec<PolicyOrRoleLink>, ApiError> {
     let mut links = Vec::new();
     for id in ids {
-        links.extend(N::name_of(view, *id)?.map(|name| Link { id: id_text(*id), name }));
+        links.extend(N::name_of(view, *id)?.map(|name| PolicyOrRoleLink { id: id_text(*id), name }));
     }
     Ok(links)
 }

@@ -23,7 +23,7 @@ use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, ReadParams, Re
 use crate::raft::Consistency;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use konsul_api::acl::{Authorization, ModeRequest, Policy, Role};
+use konsul_api::acl::{ModeRequest, PermissionCheck, Policy, Role};
 use konsul_state::{AclMode, AclWrite, Index, Level, Resource, StateError, View};
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
@@ -92,7 +92,7 @@ pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::new(Method::Post, "/v1/internal/acl/authorize", "Check the permissions of the token of this request")
         .acl(Acl::OwnToken)
         .params(&[DC, PRETTY])
-        .body(RequestBody::json::<Vec<Authorization>>())
+        .body(RequestBody::json::<Vec<PermissionCheck>>())
         .handler(Handler::Member(|context, request, body| Box::pin(mode::authorize(context, request, body)))),
     RouteBuilder::new(Method::Post, "/v1/internal/validate/policy", "Check a policy without storing it")
         .acl(Acl::Read(Resource::Acl))

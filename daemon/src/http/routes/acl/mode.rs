@@ -15,7 +15,7 @@ use crate::http::protocol::headers::{name, text_value};
 use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::raft::Consistency;
 use hyper::header::HeaderValue;
-use konsul_api::acl::{Administration, Authorization, Mode, ModeRequest, ModeResponse};
+use konsul_api::acl::{AdminAccess, Mode, ModeRequest, ModeResponse, PermissionCheck};
 use konsul_api::text::hex;
 use konsul_api::time::rfc3339;
 use konsul_state::{AclMode, AclWrite, Level, Resource, View};
@@ -25,8 +25,8 @@ const REQUEST_LIMIT: Limit = Limit { bytes_max: 4096, advice: "The body consists
 
 impl Object<'_> for ModeRequest {
     fn fields(&mut self, list: &mut FieldList<'_>) {
-        let modes = [Mode::Off, Mode::Watch, Mode::On].map(|mode| (mode.word(), mode));
-        let clients = [("everyone", Some(Administration::Everyone)), ("hosts", Some(Administration::Hosts))];
+        let modes = [Mode::Off, Mode::Watch, Mode::On].map(|mode| (mode.as_str(), mode));
+        let clients = [("everyone", Some(AdminAccess::Everyone)), ("hosts", Some(AdminAccess::Hosts))];
         list.choice("mode", &mut self.mode, &modes, "What happens to a request that lacks a permission.");
         list.choice(
             "administration",
@@ -39,7 +39,7 @@ impl Object<'_> for ModeRequest {
     }
 }
 
-impl Object<'_> for Authorization {
+impl Object<'_> for PermissionCheck {
     const IGNORES_UNKNOWN: bool = true;
 
     fn fields(&mut self, list: &mut FieldList<'_>) {
@@ -51,19 +51,19 @@ impl Object<'_> for Authorization {
 
 /// Returns the newest state, or without a leader the state of this node. Operators look around during an outage, too.
 async fn newest_view(context: &Context) -> Result<View, ApiError> {
-    let consistency = if context.leader_contact().known_leader { Consistency::Leader } else { Consistency::Stale };
+    let consistency = if context.leader_contact().is_leader_known { Consistency::Leader } else { Consistency::Stale };
     context.view(consistency).await
 }
 
 async fn mode_response(context: &Context) -> Result<ModeResponse, ApiError> {
     let view = newest_view(context).await?;
     let cluster = Sha256::digest(context.cluster.consensus.identity().cluster_id);
-    let administration = if view.is_local_admin_only()? { Administration::Hosts } else { Administration::Everyone };
+    let administration = if view.is_local_admin_only()? { AdminAccess::Hosts } else { AdminAccess::Everyone };
     Ok(ModeResponse {
         mode: api_mode(view.acl_mode()?),
-        bootstrapped: view.acl_bootstrapped()?.is_some(),
+        bootstrapped: view.acl_bootstrap_index()?.is_some(),
         administration,
-        key_list: view.acl_key_list()?,
+        key_list: view.acl_needs_list_level()?,
         cluster_mark: hex(&cluster[..8]),
     })
 }
@@ -87,14 +87,15 @@ pub(super) async fn set(context: &Context, api_request: &ApiRequest<'_>, body: U
         Mode::On => AclMode::On,
     };
     if let Some(administration) = request.administration {
-        let is_hosts_only = administration == Administration::Hosts;
+        let is_hosts_only = administration == AdminAccess::Hosts;
         let what = format!("administration={administration:?}").to_lowercase();
-        write_setting(context, api_request, AclWrite::HostsOnly(is_hosts_only), what).await?;
+        write_setting(context, api_request, AclWrite::LocalAdminOnly(is_hosts_only), what).await?;
     }
     if let Some(key_list) = request.key_list {
-        write_setting(context, api_request, AclWrite::KeyList(key_list), format!("key_list={key_list}")).await?;
+        write_setting(context, api_request, AclWrite::RequireListLevel(key_list), format!("key_list={key_list}"))
+            .await?;
     }
-    write_setting(context, api_request, AclWrite::Mode(mode), format!("mode={}", request.mode.word())).await?;
+    write_setting(context, api_request, AclWrite::Mode(mode), format!("mode={}", request.mode.as_str())).await?;
     let begins_period = request.mode == Mode::Watch || (now.mode == Mode::Off && request.mode == Mode::On);
     // This read waits until this node has applied the new mode.
     let now = mode_response(context).await?;
@@ -147,8 +148,8 @@ pub(super) async fn refusals(context: &Context, request: &ApiRequest<'_>) -> Api
 /// Parses a permission such as `key` and `read`.
 pub(super) fn parse_permission(resource: &str, access: &str) -> Result<(Resource, Level), ApiError> {
     let unknown = |what: &str, word: &str| ApiError::bad_request(format!("{what} {word:?} is unknown"));
-    let kind = Resource::from_word(resource).ok_or_else(|| unknown("Resource", resource))?;
-    Ok((kind, Level::from_word(access).ok_or_else(|| unknown("Access", access))?))
+    let kind = Resource::from_keyword(resource).ok_or_else(|| unknown("Resource", resource))?;
+    Ok((kind, Level::from_keyword(access).ok_or_else(|| unknown("Access", access))?))
 }
 
 /// Reports which of the listed permissions a token has. Consul's web interface calls this.
@@ -164,12 +165,12 @@ pub(super) async fn authorize(context: &Context, request: &ApiRequest<'_>, body:
     let guard = context.cluster.access.guard(shown.unwrap_or(request.caller), &view)?;
     drop(view);
     let text = upload::read(body, BODY_LIMIT).await?;
-    let requests: Vec<Authorization> = object::read(&text)
+    let requests: Vec<PermissionCheck> = object::read(&text)
         .map_err(|wrong| ApiError::bad_request(format!("Failed to decode request body: {wrong}")))?;
     let answered = requests.into_iter().map(|question| {
         let (resource, level) = parse_permission(&question.resource, &question.access)?;
         let allow = guard.allows(resource, question.segment.as_bytes(), level);
-        Ok(Authorization { allow, ..question })
+        Ok(PermissionCheck { allow, ..question })
     });
     Ok(request.respond_json(&answered.collect::<Result<Vec<_>, ApiError>>()?))
 }

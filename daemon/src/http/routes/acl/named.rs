@@ -8,7 +8,7 @@ use super::{
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
-use konsul_state::{AclWrite, MANAGEMENT, ROW_BYTES_MAX, Rule, StateError, View};
+use konsul_state::{AclWrite, MANAGEMENT_POLICY_ID, ROW_BYTES_MAX, Rule, StateError, View};
 use serde::Serialize;
 use uuid::Uuid;
 
@@ -109,7 +109,7 @@ async fn put<N: NamedObject>(
         N::write(&view, id, wanted)?
     };
     // The state has no row for the built-in policy.
-    let is_there = |view: &View| Ok(is_new || (id != MANAGEMENT && N::name_of(view, id)?.is_some()));
+    let is_there = |view: &View| Ok(is_new || (id != MANAGEMENT_POLICY_ID && N::name_of(view, id)?.is_some()));
     let what = format!("{} {} {}", N::KIND, wanted.name, if is_new { "created" } else { "changed" });
     propose_change(context, request, &write, what, is_there).await?;
     let found = N::find(&current_view(context).await?, id)?;

@@ -6,7 +6,9 @@ use super::{check_name, hash, id_text};
 use crate::go_format::object;
 use crate::http::protocol::error::ApiError;
 use konsul_api::acl::Policy;
-use konsul_state::{AclPolicy, AclWrite, Index, MANAGEMENT, MANAGEMENT_NAME, MANAGEMENT_RULES, Row, StateError, View};
+use konsul_state::{
+    AclPolicy, AclWrite, Index, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME, MANAGEMENT_RULES, Row, StateError, View,
+};
 use uuid::Uuid;
 
 fn to_api(row: &Row<AclPolicy<'_>>) -> Policy {
@@ -26,8 +28,8 @@ fn to_api(row: &Row<AclPolicy<'_>>) -> Policy {
 /// The built-in policy, which always exists.
 fn management() -> Row<AclPolicy<'static>> {
     let value = AclPolicy {
-        id: MANAGEMENT,
-        name: MANAGEMENT_NAME,
+        id: MANAGEMENT_POLICY_ID,
+        name: MANAGEMENT_POLICY_NAME,
         description: "Builtin Policy that grants unlimited access",
         rules: MANAGEMENT_RULES,
         datacenters: Vec::new(),
@@ -56,15 +58,19 @@ impl NamedObject for Policy {
 
     fn name_of(view: &View, id: [u8; 16]) -> Result<Option<String>, StateError> {
         let stored = || Ok(view.acl_policy(&id)?.map(|row| row.value.name.to_owned()));
-        if id == MANAGEMENT { Ok(Some(MANAGEMENT_NAME.to_owned())) } else { stored() }
+        if id == MANAGEMENT_POLICY_ID { Ok(Some(MANAGEMENT_POLICY_NAME.to_owned())) } else { stored() }
     }
 
     fn id_of(view: &View, name: &str) -> Result<Option<[u8; 16]>, StateError> {
-        if name == MANAGEMENT_NAME { Ok(Some(MANAGEMENT)) } else { view.acl_policy_named(name) }
+        if name == MANAGEMENT_POLICY_NAME { Ok(Some(MANAGEMENT_POLICY_ID)) } else { view.acl_policy_id_by_name(name) }
     }
 
     fn find(view: &View, id: [u8; 16]) -> Result<Option<Policy>, ApiError> {
-        if id == MANAGEMENT { Ok(Some(to_api(&management()))) } else { Ok(view.acl_policy(&id)?.as_ref().map(to_api)) }
+        if id == MANAGEMENT_POLICY_ID {
+            Ok(Some(to_api(&management())))
+        } else {
+            Ok(view.acl_policy(&id)?.as_ref().map(to_api))
+        }
     }
 
     fn all(view: &View) -> Result<Vec<Policy>, ApiError> {

@@ -49,7 +49,7 @@ impl NamedObject for Role {
     }
 
     fn id_of(view: &View, name: &str) -> Result<Option<[u8; 16]>, StateError> {
-        view.acl_role_named(name)
+        view.acl_role_id_by_name(name)
     }
 
     fn find(view: &View, id: [u8; 16]) -> Result<Option<Role>, ApiError> {

@@ -17,9 +17,9 @@ use crate::http::protocol::headers;
 use crate::http::protocol::upload::Upload;
 use crate::telemetry::chain;
 use hyper::Response;
-use konsul_api::acl::{ExpandedToken, Link, Policy, Role, Token};
+use konsul_api::acl::{ExpandedToken, Policy, PolicyOrRoleLink, Role, Token};
 use konsul_api::time::rfc3339;
-use konsul_state::{ANONYMOUS, AclToken, AclWrite, Identities, Level, Row, View};
+use konsul_state::{ANONYMOUS_ACCESSOR, AclToken, AclWrite, Identities, Level, Row, View};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use uuid::Uuid;
@@ -50,14 +50,14 @@ pub(super) fn to_api(view: &View, row: &AclToken<'_>) -> Result<Token, ApiError>
     let (service_identities, node_identities) = linked::to_api(&row.identities);
     let token = Token {
         accessor_id: id_text(row.accessor),
-        secret_id: if row.accessor == ANONYMOUS { ANONYMOUS_SECRET } else { HIDDEN }.to_owned(),
+        secret_id: if row.accessor == ANONYMOUS_ACCESSOR { ANONYMOUS_SECRET } else { HIDDEN }.to_owned(),
         description: row.description.to_owned(),
         policies: linked::links::<Policy>(view, &row.policies)?,
         roles: linked::links::<Role>(view, &row.roles)?,
         service_identities,
         node_identities,
         local: row.is_local,
-        auth_method: row.method.to_owned(),
+        auth_method: row.auth_method.to_owned(),
         expiration_time: (row.expires_ms != 0).then(|| rfc3339(row.expires_ms)),
         create_time: rfc3339(row.created_ms),
         ..Token::default()
@@ -68,8 +68,8 @@ pub(super) fn to_api(view: &View, row: &AclToken<'_>) -> Result<Token, ApiError>
 /// The token that applies to clients without a token, even before any permissions were granted to it.
 pub(super) fn anonymous() -> AclToken<'static> {
     AclToken {
-        accessor: ANONYMOUS,
-        secret: permissions::hash(ANONYMOUS_SECRET.as_bytes()),
+        accessor: ANONYMOUS_ACCESSOR,
+        secret_hash: permissions::hash(ANONYMOUS_SECRET.as_bytes()),
         description: "Anonymous Token",
         ..AclToken::default()
     }
@@ -79,13 +79,21 @@ fn find(view: &View, accessor: [u8; 16]) -> Result<Option<(Token, PreservedField
     let row = view.acl_token(&accessor)?;
     let (value, create_index, modify_index) = match row {
         Some(row) => (row.value, row.create_index.get(), row.modify_index.get()),
-        None if accessor == ANONYMOUS => (anonymous(), 1, 1),
+        None if accessor == ANONYMOUS_ACCESSOR => (anonymous(), 1, 1),
         None => return Ok(None),
     };
     let token = Token { create_index, modify_index, ..to_api(view, &value)? };
-    let AclToken { secret, sealed: sealed_secret, is_local, created_ms, expires_ms, method, .. } = value;
-    let (sealed_secret, method) = (sealed_secret.to_vec(), method.to_owned());
-    let before = PreservedFields { secret, sealed_secret, is_local, created_ms, expires_ms, method, create_index };
+    let AclToken { secret_hash, sealed_secret, is_local, created_ms, expires_ms, auth_method, .. } = value;
+    let (sealed_secret, auth_method) = (sealed_secret.to_vec(), auth_method.to_owned());
+    let before = PreservedFields {
+        secret: secret_hash,
+        sealed_secret,
+        is_local,
+        created_ms,
+        expires_ms,
+        method: auth_method,
+        create_index,
+    };
     Ok(Some((token, before)))
 }
 
@@ -98,7 +106,8 @@ pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResu
     let view = requested_view(context, request).await?;
     let guard = context.cluster.access.guard(request.caller, &view)?;
     let accessor = if is_own {
-        let accessor = guard.accessor().filter(|accessor| *accessor != ANONYMOUS).ok_or(ApiError::UnknownToken)?;
+        let accessor =
+            guard.accessor().filter(|accessor| *accessor != ANONYMOUS_ACCESSOR).ok_or(ApiError::UnknownToken)?;
         let (token, _) = find(&view, accessor)?.ok_or(ApiError::UnknownToken)?;
         // The state has no plain secret, so the response repeats the one that the client sent.
         let shown = permissions::token(&request.query, request.headers).unwrap_or_default();
@@ -120,7 +129,7 @@ fn reply(context: &Context, request: &ApiRequest<'_>, view: &View, token: Token)
     if !request.query.has("expanded") {
         return read_response(context, request, view, &token);
     }
-    let id = |link: &Link| id_in_path(link.id.as_bytes());
+    let id = |link: &PolicyOrRoleLink| id_in_path(link.id.as_bytes());
     let mut roles = Vec::new();
     for link in &token.roles {
         roles.extend(Role::find(view, id(link)?)?);
@@ -155,7 +164,7 @@ pub(crate) async fn find_by_description(context: &Context, description: &str) ->
     let view = current_view(context).await?;
     let rows = view.acl_tokens()?;
     let row = &rows.iter().find(|row| row.value.description == description).ok_or(ApiError::UnknownToken)?.value;
-    Ok(with_secret(context, to_api(&view, row)?, row.accessor, row.sealed))
+    Ok(with_secret(context, to_api(&view, row)?, row.accessor, row.sealed_secret))
 }
 
 /// Returns a sealed copy of the secret for clients that may manage tokens, or nothing on a node that could not open it.
@@ -178,8 +187,8 @@ pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResu
         ["policy", "role", "authmethod", "servicename"].map(|name| ListFilter::of(request, name));
     let list = move |view: &View| {
         let mut accessors: Vec<[u8; 16]> = view.acl_tokens()?.iter().map(|row| row.value.accessor).collect();
-        if !accessors.contains(&ANONYMOUS) {
-            accessors.insert(0, ANONYMOUS);
+        if !accessors.contains(&ANONYMOUS_ACCESSOR) {
+            accessors.insert(0, ANONYMOUS_ACCESSOR);
         }
         let mut tokens = Vec::new();
         for accessor in accessors {
@@ -320,14 +329,14 @@ async fn put(
         let view = current_view(context).await?;
         let row = AclToken {
             accessor,
-            secret: before.secret,
-            sealed: &before.sealed_secret,
+            secret_hash: before.secret,
+            sealed_secret: &before.sealed_secret,
             description: &wanted.description,
             policies: linked::resolve_ids::<Policy>(&view, &wanted.policies)?,
             roles: linked::resolve_ids::<Role>(&view, &wanted.roles)?,
-            identities: if accessor == ANONYMOUS && (!wanted.services.is_empty() || !wanted.nodes.is_empty()) {
+            identities: if accessor == ANONYMOUS_ACCESSOR && (!wanted.services.is_empty() || !wanted.nodes.is_empty()) {
                 return Err(ApiError::refused("the anonymous token cannot have identities; use a policy"));
-            } else if accessor == ANONYMOUS {
+            } else if accessor == ANONYMOUS_ACCESSOR {
                 Identities::default()
             } else {
                 linked::identities(&wanted.services, &wanted.nodes)?
@@ -335,15 +344,17 @@ async fn put(
             is_local: before.is_local,
             created_ms: before.created_ms,
             expires_ms: before.expires_ms,
-            method: &before.method,
+            auth_method: &before.method,
         };
         let response = to_api(&view, &row)?;
         (row, response)
     };
     let what = format!("token {} {}", id_text(accessor), if before.create_index == 0 { "created" } else { "changed" });
     let is_there = |view: &View| {
-        let is_same = |row: Row<AclToken<'_>>| row.value.secret == before.secret;
-        Ok(before.create_index == 0 || accessor == ANONYMOUS || view.acl_token(&accessor)?.is_some_and(is_same))
+        let is_same = |row: Row<AclToken<'_>>| row.value.secret_hash == before.secret;
+        Ok(before.create_index == 0
+            || accessor == ANONYMOUS_ACCESSOR
+            || view.acl_token(&accessor)?.is_some_and(is_same))
     };
     let index = propose_change(context, request, &AclWrite::Token(row), what, is_there).await?;
     let create_index = if before.create_index == 0 { index.get() } else { before.create_index };
@@ -373,11 +384,11 @@ pub(super) async fn list_by_permission(context: &Context, request: &ApiRequest<'
     let list = move |view: &View| {
         let mut tokens = Vec::new();
         let mut rows: Vec<_> = view.acl_tokens()?.into_iter().map(|row| row.value).collect();
-        if !rows.iter().any(|row| row.accessor == ANONYMOUS) {
+        if !rows.iter().any(|row| row.accessor == ANONYMOUS_ACCESSOR) {
             rows.push(anonymous());
         }
         for row in rows {
-            let secret = (row.accessor != ANONYMOUS).then_some(&row.secret);
+            let secret = (row.accessor != ANONYMOUS_ACCESSOR).then_some(&row.secret_hash);
             let Some(holder) = view.acl_resolve(secret, &datacenter)? else { continue };
             let is_valid = holder.expires_ms == 0 || now_ms < holder.expires_ms;
             if is_valid && holder.permissions.allows(resource, &name, level) {

@@ -6,12 +6,12 @@ use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use konsul_api::acl::{Policy, Role};
-use konsul_state::{AclPolicy, AclRole, Encode, MANAGEMENT_NAME, ROW_BYTES_MAX, Rule, encoded};
+use konsul_state::{AclPolicy, AclRole, Encode, MANAGEMENT_POLICY_NAME, ROW_BYTES_MAX, Rule, encoded};
 
 pub(super) async fn policy(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let wanted = Policy::PARSE_BODY(&read_body(context, body).await?)?;
     Policy::check_name(&wanted.name).map_err(invalid)?;
-    if wanted.name == MANAGEMENT_NAME {
+    if wanted.name == MANAGEMENT_POLICY_NAME {
         return Err(ApiError::bad_request("the built-in policy cannot be changed"));
     }
     let datacenters = wanted.datacenters.iter().map(String::as_str).collect();

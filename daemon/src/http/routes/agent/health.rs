@@ -9,7 +9,7 @@ use crate::http::routes::catalog::checks::aggregated_status;
 use crate::http::servers::AgentContext;
 use hyper::header::ACCEPT;
 use hyper::{Response, StatusCode};
-use konsul_api::agent::{AgentHealth, AgentHealthCheck};
+use konsul_api::agent::{AgentHealthCheck, AgentServiceHealth};
 use konsul_state::{Check, Level, Resource, Row, Service};
 
 /// Returns the code by which load balancers recognize this status.
@@ -27,9 +27,9 @@ fn applies_to(check: &Check<'_>, service: &Service<'_>) -> bool {
 }
 
 /// Returns the service with its own checks and those of the host.
-fn health_of(checks: &[Row<Check<'_>>], service: &Service<'_>) -> AgentHealth {
+fn health_of(checks: &[Row<Check<'_>>], service: &Service<'_>) -> AgentServiceHealth {
     let counted = checks.iter().map(|row| &row.value).filter(|check| applies_to(check, service));
-    AgentHealth {
+    AgentServiceHealth {
         aggregated_status: aggregated_status(counted.clone()).to_owned(),
         service: Some(to_api(service)),
         checks: Some(counted.map(check_to_api).collect()),
@@ -42,7 +42,7 @@ fn check_to_api(check: &Check<'_>) -> AgentHealthCheck {
         node: check.node.to_owned(),
         check_id: check.id.to_owned(),
         name: check.name.to_owned(),
-        status: check.status.word().to_owned(),
+        status: check.status.api_name().to_owned(),
         notes: check.notes.to_owned(),
         output: check.output.to_owned(),
         service_id: check.service_id.to_owned(),
@@ -83,7 +83,7 @@ pub(super) async fn by_id(context: AgentContext<'_>, request: &ApiRequest<'_>) -
         let health = health_of(&own.checks()?, &row.value);
         return Ok(respond(request, code(&health.aggregated_status), &health.aggregated_status, &health));
     }
-    let nobody = AgentHealth { aggregated_status: "critical".to_owned(), service: None, checks: None };
+    let nobody = AgentServiceHealth { aggregated_status: "critical".to_owned(), service: None, checks: None };
     let reason = format!("ServiceId {id} not found");
     // Consul 1.8 returns JSON here, even if the client asked for text.
     let mut response = if wants_text(request) { request.respond_json(&reason) } else { request.respond_json(&nobody) };
@@ -99,7 +99,7 @@ pub(super) async fn by_name(context: AgentContext<'_>, request: &ApiRequest<'_>)
     context.servers.permissions(request).await?.require(Resource::Service, wanted.as_bytes(), Level::Read)?;
     let (services, checks) = (own.services()?, own.checks()?);
     let named = services.iter().map(|row| &row.value).filter(|service| service.name.eq_ignore_ascii_case(&wanted));
-    let healths: Vec<AgentHealth> = named.clone().map(|service| health_of(&checks, service)).collect();
+    let healths: Vec<AgentServiceHealth> = named.clone().map(|service| health_of(&checks, service)).collect();
     if healths.is_empty() {
         return Ok(respond(request, status::ABSENT, &format!("ServiceName {wanted} Not Found"), &healths));
     }

@@ -12,7 +12,7 @@ use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::route::{Acl, Handler, Method, Param, RequestBody, Route, RouteBuilder};
 use crate::http::routes::cluster::membership;
 use crate::http::servers::{Servers as _, ServiceOrCheck};
-use konsul_api::acl::Refusal;
+use konsul_api::acl::PermissionDenial;
 
 pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, "/v1/internal/agent/rows", "Wait for a change of the host, its services and its checks")
@@ -91,7 +91,7 @@ async fn read_permissions(context: &Context, request: &ApiRequest<'_>) -> ApiRes
 }
 
 async fn refusals(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let list: Vec<Refusal> = serde_json::from_slice(&upload::read(body, REFUSALS_LIMIT).await?)
+    let list: Vec<PermissionDenial> = serde_json::from_slice(&upload::read(body, REFUSALS_LIMIT).await?)
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
     let now_ms = context.host.clock.wall().as_millis();
     context.cluster.access.refusals().merge(&list, request.client.address(), now_ms);

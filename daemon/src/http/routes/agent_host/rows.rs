@@ -136,7 +136,7 @@ async fn until_response_due(
         // A node that may not be read cannot say that nothing has changed. The leader does not hear the hosts of a member that is cut off, so
         // they have to look for another one. So do the hosts of a member that is outpaced.
         consensus.permit(Consistency::Stale).await?;
-        if !context.leader_contact().known_leader || raft::is_outpaced(consensus) {
+        if !context.leader_contact().is_leader_known || raft::is_outpaced(consensus) {
             return Err(ReadError::NoLeader { waited_ms: millis(heard.elapsed()) }.into());
         }
         if !is_alive || contacts != Some(context.cluster_info.get(|| read_cluster_info(context))?.fingerprint()) {
@@ -174,7 +174,7 @@ pub(super) async fn write(context: &Context, request: &ApiRequest<'_>, body: Upl
         check_role(&consensus.state().view()?, request.datacenter, service.name)?;
     }
     let written = consensus.propose(&write).await.map_err(ApiError::conflict_if_refused)?;
-    if timeout(APPLY_TIMEOUT, consensus.watches().applied_at_least(written.index)).await.is_err() {
+    if timeout(APPLY_TIMEOUT, consensus.watches().until_applied(written.index)).await.is_err() {
         let index = written.index.get();
         tracing::warn!(index, host, "a change of a host is committed and not yet seen here");
     }
@@ -231,12 +231,12 @@ fn may_write(host: &str, known: Option<&Node<'_>>, write: &CatalogWrite<'_>) -> 
             let is_host = gone.service_id.is_empty() && gone.check_id.is_empty();
             is_own(gone.node) && !is_host && !is_serf(gone.check_id)
         }
-        CatalogWrite::Report(report) => is_own(report.node) && !is_serf(report.check_id),
+        CatalogWrite::ReportCheck(report) => is_own(report.node) && !is_serf(report.check_id),
     }
 }
 
 async fn read(context: &Context, host: &str) -> Result<HashedRows, ApiError> {
-    let rows = context.view(Consistency::Stale).await?.host(host)?;
+    let rows = context.view(Consistency::Stale).await?.host_rows(host)?;
     let encoded = rows.encode();
     let hash = hex(&rows_hash(&encoded));
     Ok(HashedRows { rows, encoded, hash })
@@ -278,7 +278,8 @@ fn read_cluster_info(context: &Context) -> Result<ClusterInfo, ApiError> {
         return Err(ApiError::Unexpected { what });
     };
     let members = context.cluster.consensus.status().members.into_iter();
-    let servers: Vec<String> = members.map(|member| member.peer.info.rpc).filter(|rpc| !rpc.is_empty()).collect();
+    let servers: Vec<String> =
+        members.map(|member| member.peer.info.peer_address).filter(|rpc| !rpc.is_empty()).collect();
     let view = context.cluster.consensus.state().view()?;
     let revoked = view.revocation_index()?;
     let of_dns = context.cluster.access.guard(Caller::of(Principal::Dns), &view)?.agent_permissions();
@@ -315,7 +316,7 @@ mod tests {
         let node = |node| CatalogWrite::Register(Registration { node, ..Registration::default() });
         let gone = |node, service_id, check_id| CatalogWrite::Deregister(Deregistration { node, service_id, check_id });
         let report = |node, check_id| {
-            CatalogWrite::Report(CheckReport { node, check_id, status: CheckStatus::Passing, output: "" })
+            CatalogWrite::ReportCheck(CheckReport { node, check_id, status: CheckStatus::Passing, output: "" })
         };
         let of_leader = Service { origin: Origin::Cluster, ..Service::default() };
         let table = [

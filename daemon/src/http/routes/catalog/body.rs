@@ -4,7 +4,7 @@ use crate::checks::TaggedAddress;
 use crate::go_format::duration;
 use crate::go_format::json::Value;
 use crate::go_format::object::{FieldContext, FieldList, JsonError, JsonType, Nanos, Object, nanos_or_empty};
-use konsul_state::{Check, CheckStatus, Node, Pairs, Service};
+use konsul_state::{Check, CheckStatus, Node, Service, StringPairs};
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value as Schema, json};
@@ -257,7 +257,7 @@ impl CheckBody {
     }
 }
 
-fn borrowed(pairs: &NameMap<String>) -> Pairs<'_> {
+fn borrowed(pairs: &NameMap<String>) -> StringPairs<'_> {
     pairs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
@@ -268,12 +268,12 @@ impl JsonType<'_> for CheckStatus {
         if word.is_empty() {
             return Ok(CheckStatus::default());
         }
-        CheckStatus::from_word(&word)
+        CheckStatus::from_api_name(&word)
             .ok_or_else(|| JsonError::invalid(value, format!("Invalid check status: '{word}'")))
     }
 
     fn schema() -> Schema {
-        json!({ "type": "string", "enum": CheckStatus::ALL.map(CheckStatus::word) })
+        json!({ "type": "string", "enum": CheckStatus::ALL.map(CheckStatus::api_name) })
     }
 }
 
@@ -347,7 +347,7 @@ fn duration_field(list: &mut FieldList<'_>, name: &'static str, to: &mut String)
     list.field_as::<Nanos, _>(name, &mut pause, nanos_or_empty, "");
     let pause = Duration::from(pause);
     if !pause.is_zero() {
-        *to = format!("\"{}\"", duration::text(pause));
+        *to = format!("\"{}\"", duration::format_like_go(pause));
     }
 }
 

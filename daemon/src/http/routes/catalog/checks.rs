@@ -69,5 +69,5 @@ pub(crate) fn aggregated_status<'c, 'v: 'c>(checks: impl Iterator<Item = &'c Che
     if checks.clone().any(is_maintenance) {
         return "maintenance";
     }
-    checks.map(|check| check.status).max().unwrap_or(CheckStatus::Passing).word()
+    checks.map(|check| check.status).max().unwrap_or(CheckStatus::Passing).api_name()
 }

@@ -1,7 +1,7 @@
 //! Writes hosts, services and checks as Consul does: fields in the same order, and `null` in the same places.
 
 use crate::http::protocol::json::{list, number, string};
-use konsul_state::{Check, Instance, Node, Pairs, Row, Service};
+use konsul_state::{Check, Instance, Node, Row, Service, StringPairs};
 
 /// The JSON value for tags that were never set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub(crate) fn instance(out: &mut Vec<u8>, instance: &Instance<'_>, datacenter: &
     service_addresses(out, ",\"ServiceTaggedAddresses\":", service);
     weights(out, ",\"ServiceWeights\":", service);
     // Unlike `Meta` of a service, this field is never `null` in Consul.
-    optional_pairs(out, ",\"ServiceMeta\":", Some(service.meta.as_ref().unwrap_or(&Pairs::new())));
+    optional_pairs(out, ",\"ServiceMeta\":", Some(service.meta.as_ref().unwrap_or(&StringPairs::new())));
     field(out, ",\"ServicePort\":", service.port.into());
     flag(out, ",\"ServiceEnableTagOverride\":", service.enable_tag_override);
     out.extend_from_slice(b",\"ServiceProxy\":{\"MeshGateway\":{},\"Expose\":{}},\"ServiceConnect\":{}");
@@ -75,7 +75,7 @@ pub(crate) fn check(out: &mut Vec<u8>, row: &Row<Check<'_>>, no_tags: NoTags) {
     text(out, "{\"Node\":", check.node);
     text(out, ",\"CheckID\":", check.id);
     text(out, ",\"Name\":", check.name);
-    text(out, ",\"Status\":", check.status.word());
+    text(out, ",\"Status\":", check.status.api_name());
     text(out, ",\"Notes\":", check.notes);
     text(out, ",\"Output\":", check.output);
     text(out, ",\"ServiceID\":", check.service_id);
@@ -112,7 +112,7 @@ fn tags(out: &mut Vec<u8>, name: &str, tags: Option<&Vec<&str>>, no_tags: NoTags
     }
 }
 
-fn optional_pairs(out: &mut Vec<u8>, name: &str, pairs: Option<&Pairs<'_>>) {
+fn optional_pairs(out: &mut Vec<u8>, name: &str, pairs: Option<&StringPairs<'_>>) {
     out.extend_from_slice(name.as_bytes());
     let Some(pairs) = pairs else { return out.extend_from_slice(b"null") };
     out.push(b'{');

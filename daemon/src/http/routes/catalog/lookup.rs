@@ -229,7 +229,7 @@ impl ResponseWriter {
 mod tests {
     use super::*;
     use crate::http::HttpLimits;
-    use crate::storage::Scratch;
+    use crate::storage::ScratchState;
 
     /// A lookup that reads this many rows.
     #[derive(Debug, PartialEq, Eq, Hash)]
@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn a_woken_query_reads_only_few_rows_inline() {
         let dir = tempfile::tempdir().unwrap();
-        let scratch = Scratch::create(dir.path()).unwrap();
+        let scratch = ScratchState::create(dir.path()).unwrap();
         let (view, limits) = (scratch.store().view().unwrap(), LiveLimits::new(HttpLimits::unlimited()));
         for (rows, seen, is_read_at_once) in [(800, 0, true), (800, 8, false), (3, 8, true), (800, 9, true)] {
             let query = LookupQuery { lookup: Rows(rows), pretty: false };

@@ -17,7 +17,7 @@ pub(crate) async fn wait(context: &Context, host: &str) -> Result<(), ApiError> 
     if is_registered(context, host, Consistency::Stale).await? {
         return Ok(());
     }
-    context.cluster.consensus.check_version(VERSION_OF_SESSIONS)?;
+    context.cluster.consensus.require_cluster_version(VERSION_OF_SESSIONS)?;
     let until = Instant::now() + REGISTRATION_TIMEOUT;
     let topic = Topic::key(WatchKind::Nodes, host.to_ascii_lowercase().as_bytes());
     let mut watch = context.cluster.consensus.watches().subscribe(vec![topic]);

@@ -49,10 +49,10 @@ impl ReplacedRows {
     ) -> Result<ReplacedRows, StateError> {
         let replaced = |op| match written_row(op) {
             Some(CatalogRow::Service { node, service }) if is_of_cluster(node)? => {
-                view.host_part(node, &[service.id], &[]).map(Some)
+                view.host_rows_subset(node, &[service.id], &[]).map(Some)
             }
             Some(CatalogRow::Check(check)) if is_of_cluster(check.node)? => {
-                view.host_part(check.node, &[], &[check.id]).map(Some)
+                view.host_rows_subset(check.node, &[], &[check.id]).map(Some)
             }
             Some(_) | None => Ok(None),
         };
@@ -96,10 +96,10 @@ impl ReplacedRows {
 impl OwnerPreservingTxn<'_> {
     /// Returns the response to the operations of the client; `None`: a row has changed since it was read, and nothing was written.
     pub(crate) fn client_response(&self, response: TxnOutcome) -> Option<TxnOutcome> {
-        let of_client = |TxnFailure { op, what }| {
-            let at = usize::try_from(op).ok()?.checked_sub(self.conditions)?;
+        let of_client = |TxnFailure { op_index, what }| {
+            let at = usize::try_from(op_index).ok()?.checked_sub(self.conditions)?;
             let was_created = self.creations.contains(&at) && what.ends_with(STALE);
-            (!was_created).then_some(TxnFailure { op: u32::try_from(at).ok()?, what })
+            (!was_created).then_some(TxnFailure { op_index: u32::try_from(at).ok()?, what })
         };
         match response {
             Ok(results) => Some(Ok(results.into_iter().skip(self.conditions).collect())),
@@ -136,7 +136,7 @@ fn keep_owner<'o>(wanted: &mut CatalogRow<'o>, stored: &CatalogRow<'o>) {
         }
         (CatalogRow::Check(check), CatalogRow::Check(stored)) if is_own(stored.origin) => {
             check.origin = stored.origin;
-            check.job = stored.job;
+            check.agent_run_spec = stored.agent_run_spec;
             check.kind = stored.kind;
         }
         _ => {}
@@ -170,16 +170,16 @@ fn is_same(a: &CatalogRow<'_>, b: &CatalogRow<'_>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::Scratch;
+    use crate::storage::ScratchState;
     use CatalogVerb::{Cas, Delete, Set};
     use konsul_state::{
-        Check, CheckStatus, Command, FormCluster, Index, Node, Origin, Outcome, Service, Times, VERSION_OF_SESSIONS,
-        stamp,
+        Check, CheckStatus, Command, CommandTimes, FormCluster, Index, Node, Origin, Outcome, Service,
+        VERSION_OF_SESSIONS, prepend_times,
     };
 
     /// A state with the host `n1`.
     struct State {
-        scratch: Scratch,
+        scratch: ScratchState,
         index: u64,
         _dir: tempfile::TempDir,
     }
@@ -187,7 +187,7 @@ mod tests {
     impl State {
         fn new() -> State {
             let dir = tempfile::tempdir().unwrap();
-            let mut state = State { scratch: Scratch::create(dir.path()).unwrap(), index: 0, _dir: dir };
+            let mut state = State { scratch: ScratchState::create(dir.path()).unwrap(), index: 0, _dir: dir };
             state.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS }));
             let row = CatalogRow::Node(Node { name: "n1", address: "10.0.0.1", ..Node::default() });
             state.write(&[TxnOp::Catalog(CatalogOp { verb: Set, row })]).unwrap();
@@ -199,7 +199,7 @@ mod tests {
             let mut bytes = Vec::new();
             command.encode(&mut bytes);
             let mut batch = self.scratch.store().batch().unwrap();
-            let outcome = batch.apply(Index::new(self.index), &stamp(Times::default(), &bytes)).unwrap();
+            let outcome = batch.apply(Index::new(self.index), &prepend_times(CommandTimes::default(), &bytes)).unwrap();
             batch.commit().unwrap();
             outcome
         }
@@ -221,7 +221,7 @@ mod tests {
         fn owners(&self) -> (Origin, Origin, String) {
             let view = self.scratch.store().view().unwrap();
             let check = view.check("n1", "c").unwrap().unwrap().value;
-            (view.service("n1", "db").unwrap().unwrap().value.origin, check.origin, check.job.to_owned())
+            (view.service("n1", "db").unwrap().unwrap().value.origin, check.origin, check.agent_run_spec.to_owned())
         }
     }
 
@@ -230,14 +230,14 @@ mod tests {
         TxnOp::Catalog(CatalogOp { verb, row: CatalogRow::Service { node: "n1", service } })
     }
 
-    fn check(verb: CatalogVerb, job: &str, origin: Origin) -> TxnOp<'_> {
-        let status = if job.is_empty() { CheckStatus::Passing } else { CheckStatus::Critical };
-        let check = Check { node: "n1", id: "c", service_id: "db", status, job, origin, ..Check::default() };
+    fn check(verb: CatalogVerb, agent_run_spec: &str, origin: Origin) -> TxnOp<'_> {
+        let status = if agent_run_spec.is_empty() { CheckStatus::Passing } else { CheckStatus::Critical };
+        let check = Check { node: "n1", id: "c", service_id: "db", status, agent_run_spec, origin, ..Check::default() };
         TxnOp::Catalog(CatalogOp { verb, row: CatalogRow::Check(check) })
     }
 
     fn host_ops(job: &str) -> [TxnOp<'_>; 2] {
-        [service(Set, "replica", Origin::File), check(Set, job, Origin::Agent)]
+        [service(Set, "replica", Origin::ConfigFile), check(Set, job, Origin::Agent)]
     }
 
     fn client_ops() -> [TxnOp<'static>; 2] {
@@ -250,10 +250,10 @@ mod tests {
         state.write(&host_ops("job")).unwrap();
         let twice = [client_ops(), client_ops()].concat();
         assert_eq!(state.write_as_client(&twice, &[]).unwrap().unwrap().len(), 4);
-        assert_eq!(state.owners(), (Origin::File, Origin::Agent, "job".to_owned()));
+        assert_eq!(state.owners(), (Origin::ConfigFile, Origin::Agent, "job".to_owned()));
         let stale = [service(Set, "a", Origin::Catalog), check(Cas(1), "", Origin::Catalog)];
         let failures = state.write_as_client(&stale, &[]).unwrap().unwrap_err();
-        assert_eq!(failures.iter().map(|failure| failure.op).collect::<Vec<_>>(), [1]);
+        assert_eq!(failures.iter().map(|failure| failure.op_index).collect::<Vec<_>>(), [1]);
     }
 
     #[test]
@@ -261,7 +261,7 @@ mod tests {
         let mut state = State::new();
         for job in ["created", "changed"] {
             assert!(state.write_as_client(&client_ops(), &host_ops(job)).is_none(), "{job}");
-            assert_eq!(state.owners(), (Origin::File, Origin::Agent, job.to_owned()));
+            assert_eq!(state.owners(), (Origin::ConfigFile, Origin::Agent, job.to_owned()));
         }
         assert!(state.write_as_client(&client_ops(), &[service(Delete, "", Origin::Catalog)]).is_none());
     }

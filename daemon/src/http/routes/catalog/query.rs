@@ -165,7 +165,7 @@ impl CatalogLookup {
     }
 
     fn services(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
-        page.check_row_count(view.service_count()?)?;
+        page.check_row_count(view.total_instance_count()?)?;
         let mut services: BTreeMap<&str, Tags<'_>> = BTreeMap::new();
         let mut host: Option<(&str, bool)> = None;
         view.each_service(|node, row| {
@@ -243,7 +243,7 @@ impl CatalogLookup {
                 }
             }
             LookupKind::ChecksOfNode { name } => {
-                if view.node_has_more_than(name, page.rows_max())? {
+                if view.node_rows_exceed(name, page.rows_max())? {
                     return Err(LookupError::LimitExceeded);
                 }
                 self.checks(&view.checks_of_node(name)?, guard, page)?;
@@ -301,7 +301,7 @@ impl CatalogLookup {
             return Ok(());
         };
         let name = node.value.name;
-        if view.node_has_more_than(name, page.rows_max())? {
+        if view.node_rows_exceed(name, page.rows_max())? {
             return Err(LookupError::LimitExceeded);
         }
         page.text("{\"Node\":");

@@ -47,7 +47,7 @@ async fn write(
     wanted: &Registration<'_>,
     keeps_node: bool,
 ) -> Result<(), ApiError> {
-    if let Some(why) = wanted.refusal() {
+    if let Some(why) = wanted.invalid_reason() {
         return Err(ApiError::refused(why));
     }
     let is_change = |view: &View| Ok(!permissions::repeats_host(view, wanted)?);

@@ -48,7 +48,7 @@ async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 
 fn describe(generation: &Generation, shown: &TrustState) -> CaInfo {
     let Generation { number, stage, certificate, sealing_key, .. } = generation;
-    let validity = CertInfo::of(certificate).map(|facts| facts.validity);
+    let validity = CertInfo::parse(certificate).map(|facts| facts.validity);
     let (from, until) = validity.map_or((0, 0), |validity| (validity.not_before_ms, validity.not_after_ms));
     CaInfo {
         number: *number,

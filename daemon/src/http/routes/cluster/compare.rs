@@ -3,8 +3,8 @@
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, Route, RouteBuilder};
-use crate::raft::{Comparison, MemberDigest};
-use konsul_api::cluster::{CompareResponse, ComparedMember};
+use crate::raft::{ComparisonResult, MemberDigest};
+use konsul_api::cluster::{ComparedMember, StateComparisonResponse};
 use konsul_api::time::rfc3339;
 
 pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
@@ -19,19 +19,19 @@ async fn compare(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     Ok(request.respond_json(&to_api(comparison)))
 }
 
-fn to_api(comparison: Comparison) -> CompareResponse {
-    let member = |MemberDigest { id, name, voter, digest, fenced }| {
+fn to_api(comparison: ComparisonResult) -> StateComparisonResponse {
+    let member = |MemberDigest { id, name, is_voter, digest, is_fenced }| {
         let (digest, why) = match digest {
             Ok(digest) => (Some(digest.to_string()), None),
             Err(why) => (None, Some(why)),
         };
-        ComparedMember { id, name, voter, digest, why, fenced }
+        ComparedMember { id, name, voter: is_voter, digest, why, fenced: is_fenced }
     };
-    CompareResponse {
+    StateComparisonResponse {
         index: comparison.index.get(),
         at: rfc3339(comparison.at_ms),
-        same: !comparison.differs(),
-        agreed: comparison.agreed.map(|digest| digest.to_string()),
+        same: !comparison.states_differ(),
+        agreed: comparison.majority_digest.map(|digest| digest.to_string()),
         members: comparison.members.into_iter().map(member).collect(),
     }
 }

@@ -36,7 +36,7 @@ impl Conditions {
     /// Asks for the health of all members. A follower with a stalled disk falls silent, but the leader has to be asked for its disk.
     pub(super) async fn fetch(consensus: &Consensus, status: &Status) -> Conditions {
         let leader = status.members.iter().find(|member| member.is_leader);
-        let disk = async { consensus.member_disks().report_of(leader?.clone()).await };
+        let disk = async { consensus.member_disks().fault_of(leader?.clone()).await };
         let (mut conditions, disk) =
             tokio::join!(Box::pin(Conditions::fetch_from_peers(consensus, status)), Box::pin(disk));
         if let Some(MemberFault::DiskStalled(stall)) = disk
@@ -55,7 +55,8 @@ impl Conditions {
             return Conditions::from_leader_status(status);
         }
         if status.leader.is_some()
-            && let Ok(Some(report)) = tokio::time::timeout(REPORT_TIMEOUT, consensus.membership().report()).await
+            && let Ok(Some(report)) =
+                tokio::time::timeout(REPORT_TIMEOUT, consensus.membership().fetch_autopilot_report()).await
         {
             match Report::decode(&report) {
                 Ok(report) => return Conditions::from_report(&report),
@@ -71,9 +72,9 @@ impl Conditions {
     pub(super) fn from_leader_status(status: &Status) -> Conditions {
         let one = |member: &MemberStatus| {
             let silent = if member.is_leader { Some(Duration::ZERO) } else { member.last_contact };
-            let fenced = member.fenced.then(|| "fenced: its state differs from that of the majority".to_owned());
-            let doubt = fenced.or_else(|| member.progress?.fault());
-            (member.peer.id, condition(silent, member.lag, status.last_log_index, doubt))
+            let fenced = member.is_fenced.then(|| "fenced: its state differs from that of the majority".to_owned());
+            let doubt = fenced.or_else(|| member.progress?.unhealthy_reason());
+            (member.peer.id, condition(silent, member.lag_entries, status.last_log_index, doubt))
         };
         Conditions { members: status.members.iter().map(one).collect(), is_from_leader: true }
     }

@@ -1,7 +1,7 @@
 //! `POST /v1/cluster/init` and `POST /v1/cluster/join`: create a cluster with this node, or add this node to one.
 
 use crate::cluster::entry_requests::{EnterError, EntryKind, EntryOutcome, Requester};
-use crate::cluster::token::{Purpose, Token, is_contact};
+use crate::cluster::token::{Purpose, Token, is_contact_address};
 use crate::go_format::object::{self, FieldList, Object};
 use crate::http::config::{DEFAULT_ADMIN_SOCKET, Host, ListenSocket, WaitingNode};
 use crate::http::context::{AgentNode, ApiRequest, Context};
@@ -50,8 +50,8 @@ async fn replace_cluster(context: &Context, request: &ApiRequest<'_>, body: Uplo
     // The node itself is a service.
     let has_data = view.key_count()? > 0
         || view.session_count()? > 0
-        || view.service_count()? > 1
-        || view.acl_bootstrapped()?.is_some();
+        || view.total_instance_count()? > 1
+        || view.acl_bootstrap_index()?.is_some();
     drop(view);
     if has_data || consensus.status().members.len() != 1 {
         return Err(already_member_error(context));
@@ -114,7 +114,7 @@ async fn parse_join(body: Upload) -> Result<EntryKind, ApiError> {
         )
     })?;
     let token = Token::parse(&request.token).map_err(|error| ApiError::bad_request(error.to_string()))?;
-    if let Some(bad) = request.via.iter().find(|via| !is_contact(via)) {
+    if let Some(bad) = request.via.iter().find(|via| !is_contact_address(via)) {
         return Err(ApiError::bad_request(format!("join request: `{bad}` is not a host:port, as in 10.0.0.1:8300")));
     }
     Ok(EntryKind::Join { token: Box::new(token), via: request.via })

@@ -23,7 +23,7 @@ use konsul_api::join_token::{
 use konsul_api::time::millis;
 use konsul_api::time::rfc3339;
 use konsul_state::{
-    AgentHost, AuditId, CreateJoinToken, JOIN_TOKEN_UNTIL_REVOKED, JOIN_TOKEN_USES_ANY, JOIN_TOKEN_USES_MAX,
+    AgentHost, AuditId, CreateJoinToken, JOIN_TOKEN_UNTIL_REVOKED, JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED,
     JoinRole as StateRole, JoinTokenRefusal, RevokeJoinToken, Row,
 };
 use ring::rand::SystemRandom;
@@ -56,7 +56,7 @@ const AFTER: Param = Param::new("after", "Only rows after the one with this id."
 impl Object<'_> for JoinTokenRequest {
     fn fields(&mut self, list: &mut FieldList<'_>) {
         let roles =
-            [JoinRole::Voter, JoinRole::Learner, JoinRole::Agent].map(|role| (to_state(role).word(), Some(role)));
+            [JoinRole::Voter, JoinRole::Learner, JoinRole::Agent].map(|role| (to_state(role).api_name(), Some(role)));
         list.field("ttl", &mut self.ttl, "The lifetime of the token, 1m to 720h. Default: 1h, and 24h for agents.");
         let uses = "The number of nodes that may join with it. Default: 1. For agents, 0 stands for any number and is the default.";
         list.field("uses", &mut self.uses, uses);
@@ -115,7 +115,7 @@ impl NewJoinToken {
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, ApiError> {
-    let nanos = query::parse_duration(text.as_bytes()).and_then(|nanos| u64::try_from(nanos).ok());
+    let nanos = query::parse_nanos(text.as_bytes()).and_then(|nanos| u64::try_from(nanos).ok());
     let ttl = nanos.map(Duration::from_nanos).filter(|ttl| (TOKEN_TTL_MIN..=TOKEN_TTL_MAX).contains(ttl));
     ttl.ok_or_else(|| {
         ApiError::bad_request(format!("`ttl` is {text:?}; a token lasts from 1m to 720h (30 days), as in \"24h\""))
@@ -132,7 +132,8 @@ async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Ap
         })?;
     }
     let pin = ca_pin(context).await?;
-    let purpose = if options.role == JoinRole::Agent { Purpose::Agent { pin } } else { Purpose::Join { pin } };
+    let purpose =
+        if options.role == JoinRole::Agent { Purpose::Agent { ca_pin: pin } } else { Purpose::Join { ca_pin: pin } };
     let token = token::generate(purpose, contacts(context), &SystemRandom::new())
         .map_err(|error| ApiError::Unexpected { what: error.to_string() })?;
     let created_ms = context.host.clock.wall().as_millis();
@@ -141,17 +142,18 @@ async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Ap
     let origin = audit::origin(&from, &context.host.node_name);
     let create = CreateJoinToken {
         id: token.id().bytes(),
-        key: token::public_key(&token),
+        public_key: token::public_key(&token),
         role: to_state(options.role),
-        uses_max: if options.uses == 0 { JOIN_TOKEN_USES_ANY } else { options.uses },
+        uses_max: if options.uses == 0 { JOIN_TOKEN_USES_UNLIMITED } else { options.uses },
         created_ms,
         expires_ms,
-        by: &who,
-        from: &origin,
+        requested_by: &who,
+        client_address: &origin,
     };
     context.cluster.consensus.propose(&create).await.map_err(ApiError::conflict_if_refused)?;
     let ttl = options.ttl.map_or_else(|| "unlimited".to_owned(), |ttl| format!("{ttl:?}"));
-    let what = format!("token {} role={} uses={} ttl={ttl}", token.id(), to_state(options.role).word(), options.uses);
+    let what =
+        format!("token {} role={} uses={} ttl={ttl}", token.id(), to_state(options.role).api_name(), options.uses);
     audited::log_only(context, request, event::TOKEN_CREATE, what);
     let mut response = request.respond_json(&to_api(&token, &options, expires_ms));
     // This is the only response that contains the secret, so no cache may store it.
@@ -177,7 +179,7 @@ fn expiry(expires_ms: u64) -> Option<String> {
 /// Returns the fingerprint by which a joining node recognizes this cluster: the key of its CA.
 async fn ca_pin(context: &Context) -> Result<[u8; 32], ApiError> {
     let view = context.view(Consistency::Leader).await?;
-    let Some((record, _)) = view.record(ca::KEY.as_bytes())? else {
+    let Some((record, _)) = view.cluster_record(ca::KEY.as_bytes())? else {
         let text = "this cluster has no certificate authority of its own, so nodes cannot join it with a token: its \
                     nodes are listed in `cluster.peers`, or use certificates from files (`tls.cert_file`), or none \
                     (`tls.mode`). Configure the new node like them, with a certificate from the same CA. If this \
@@ -186,15 +188,16 @@ async fn ca_pin(context: &Context) -> Result<[u8; 32], ApiError> {
     };
     let unreadable = |error: &dyn std::error::Error| ApiError::Unexpected { what: format!("the record `ca`: {error}") };
     let record = CaRecord::decode(record).map_err(|error| unreadable(&error))?;
-    let facts = CertInfo::of(&record.active().certificate).map_err(|error| unreadable(&error))?;
+    let facts = CertInfo::parse(&record.active().certificate).map_err(|error| unreadable(&error))?;
     Ok(facts.spki_sha256)
 }
 
 /// Returns the addresses that a joining node can contact. The leader is first, because it decides.
 fn contacts(context: &Context) -> Vec<String> {
     let mut members = context.cluster.consensus.status().members;
-    members.sort_by_key(|member| (!member.is_leader, !member.voter, member.peer.id));
-    let rpc = members.into_iter().map(|member| member.peer.info.rpc).filter(|rpc| token::is_contact(rpc));
+    members.sort_by_key(|member| (!member.is_leader, !member.is_voter, member.peer.id));
+    let rpc =
+        members.into_iter().map(|member| member.peer.info.peer_address).filter(|rpc| token::is_contact_address(rpc));
     rpc.take(CONTACT_POINTS_MAX).collect()
 }
 
@@ -209,7 +212,7 @@ async fn revoke(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let (who, from) = (context.audit_name(request), request.client.to_string());
     let now_ms = context.host.clock.wall().as_millis();
     let origin = audit::origin(&from, &context.host.node_name);
-    let revoke = RevokeJoinToken { id: id.bytes(), now_ms, by: &who, from: &origin };
+    let revoke = RevokeJoinToken { id: id.bytes(), now_ms, requested_by: &who, client_address: &origin };
     let revoked = context.cluster.consensus.propose(&revoke).await.map_err(ApiError::conflict_if_refused)?;
     if !revoked.outcome {
         let text =
@@ -232,7 +235,7 @@ async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 /// Describes a token. `hosts` are all agents.
 fn info(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>], now_ms: u64) -> JoinTokenInfo {
     // The state of the token for a node that has not used it yet.
-    let state = match token.check(now_ms, false) {
+    let state = match token.authorize_join(now_ms, false) {
         Ok(_) => JoinTokenState::Valid,
         Err(JoinTokenRefusal::Expired | JoinTokenRefusal::Unknown) => JoinTokenState::Expired,
         Err(JoinTokenRefusal::UsedUp) => JoinTokenState::UsedUp,
@@ -243,11 +246,11 @@ fn info(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>], now_ms: u
         from: address(from),
         at: rfc3339(at_ms),
     };
-    let is_for_any = token.uses_max == JOIN_TOKEN_USES_ANY;
+    let is_for_any = token.uses_max == JOIN_TOKEN_USES_UNLIMITED;
     // A token for any number of hosts does not list them.
-    let joined = hosts.iter().map(|row| &row.value).filter(|host| is_for_any && host.token == token.id);
-    let joined = joined.map(|host| used_by(host.name, host.from, host.joined_ms));
-    let listed = token.uses.iter().map(|used| used_by(&used.name, &used.from, used.at_ms));
+    let joined = hosts.iter().map(|row| &row.value).filter(|host| is_for_any && host.join_token_id == token.id);
+    let joined = joined.map(|host| used_by(host.name, host.join_address, host.joined_ms));
+    let listed = token.uses.iter().map(|used| used_by(&used.name, &used.node_address, used.at_ms));
     JoinTokenInfo {
         id: token.id_text(),
         state,
@@ -259,7 +262,7 @@ fn info(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>], now_ms: u
         uses: (!is_for_any).then_some(token.uses_max),
         used_by: listed.chain(joined).collect(),
         created_at: rfc3339(token.created_ms),
-        created_from: address(&token.from),
+        created_from: address(&token.client_address),
         expires_at: expiry(token.expires_ms),
         revoked_at: token.revoked.as_ref().map(|revoked| rfc3339(revoked.at_ms)),
     }
@@ -281,15 +284,15 @@ async fn audit(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let view = context.requested_view(request.options).await?;
     let rows = view.audit(after, usize::try_from(limit).expect("at most ten thousand"))?;
     let row = |row: &konsul_state::AuditRow<'_>| {
-        let (from, node) = audit::split_origin(row.event.from);
+        let (from, node) = audit::split_origin(row.event.client_address);
         AuditRow {
             id: format!("{}.{}", row.id.index, row.id.seq),
             time: rfc3339(row.event.time_ms),
             event: row.event.event.to_owned(),
-            who: row.event.who.to_owned(),
+            who: row.event.client.to_owned(),
             from: from.to_owned(),
             node: node.to_owned(),
-            what: row.event.what.to_owned(),
+            what: row.event.target.to_owned(),
             outcome: row.event.outcome.to_owned(),
         }
     };
@@ -375,20 +378,20 @@ mod tests {
     #[test]
     fn a_list_shows_the_remaining_uses_of_a_token() {
         let uses = vec![konsul_state::JoinTokenUse {
-            spki: [1; 32],
+            spki_hash: [1; 32],
             name: "n4".to_owned(),
-            from: "10.0.0.4:1".to_owned(),
+            node_address: "10.0.0.4:1".to_owned(),
             at_ms: 1_500,
         }];
         let token = konsul_state::JoinToken {
             id: *b"abcdefg2",
-            key: [9; 32],
+            public_key: [9; 32],
             role: StateRole::Learner,
             uses_max: 2,
             created_ms: 1_000,
             expires_ms: 2_000,
-            by: "http client".to_owned(),
-            from: "10.0.0.9:1".to_owned(),
+            created_by: "http client".to_owned(),
+            client_address: "10.0.0.9:1".to_owned(),
             revoked: None,
             uses,
         };
@@ -396,11 +399,13 @@ mod tests {
         assert_eq!(info(&token, &[], 2_000).state, JoinTokenState::Expired);
         let used_up = konsul_state::JoinToken { uses_max: 1, ..token.clone() };
         assert_eq!(info(&used_up, &[], 1_999).state, JoinTokenState::UsedUp);
-        let for_any = konsul_state::JoinToken { uses_max: JOIN_TOKEN_USES_ANY, ..token.clone() };
+        let for_any = konsul_state::JoinToken { uses_max: JOIN_TOKEN_USES_UNLIMITED, ..token.clone() };
         assert_eq!([&token, &for_any].map(|token| info(token, &[], 1_999).uses), [Some(2), None]);
-        let by = "http client".to_owned();
-        let revoked =
-            konsul_state::JoinToken { revoked: Some(konsul_state::JoinTokenRevoked { at_ms: 1_700, by }), ..token };
+        let client = "http client".to_owned();
+        let revoked = konsul_state::JoinToken {
+            revoked: Some(konsul_state::JoinTokenRevocation { at_ms: 1_700, client }),
+            ..token
+        };
         let reported = info(&revoked, &[], 9_000);
         assert_eq!(reported.state, JoinTokenState::Revoked);
         assert_eq!(reported.revoked_at.as_deref(), Some("1970-01-01T00:00:01.700Z"));

@@ -47,8 +47,8 @@ async fn change(context: &Context, api_request: &ApiRequest<'_>, op: MembershipO
     let request: api::MembershipRequest = object::read_native(&text).map_err(|why| {
         ApiError::bad_request(format!("membership request: {why}; send {{\"node\": \"<id or name>\"}}"))
     })?;
-    let node = match (request.node, op) {
-        (Some(node), _) => node,
+    let node_id_or_name = match (request.node, op) {
+        (Some(node_id_or_name), _) => node_id_or_name,
         (None, MembershipOp::Leave) => context.cluster.consensus.identity().node_id.to_string(),
         (None, MembershipOp::Remove | MembershipOp::Promote | MembershipOp::Demote) => {
             return Err(ApiError::bad_request(
@@ -56,11 +56,12 @@ async fn change(context: &Context, api_request: &ApiRequest<'_>, op: MembershipO
             ));
         }
     };
-    if op == MembershipOp::Remove && context.cluster.consensus.state().view()?.agent_host(&node)?.is_some() {
-        remove_agent(context, api_request, &node).await?;
-        return Ok(api_request.respond_json(&removed_agent(node)));
+    if op == MembershipOp::Remove && context.cluster.consensus.state().view()?.agent_host(&node_id_or_name)?.is_some() {
+        remove_agent(context, api_request, &node_id_or_name).await?;
+        return Ok(api_request.respond_json(&removed_agent(node_id_or_name)));
     }
-    let done = apply_change(context, api_request, MembershipRequest { op, node, force: request.force }).await?;
+    let done =
+        apply_change(context, api_request, MembershipRequest { op, node_id_or_name, force: request.force }).await?;
     Ok(api_request.respond_json(&to_api(done)))
 }
 
@@ -68,7 +69,12 @@ async fn change(context: &Context, api_request: &ApiRequest<'_>, op: MembershipO
 pub(crate) async fn remove_agent(context: &Context, request: &ApiRequest<'_>, name: &str) -> Result<(), ApiError> {
     let (who, from) = (context.audit_name(request), request.client.to_string());
     let origin = audit::origin(&from, &context.host.node_name);
-    let remove = RemoveAgent { name, now_ms: context.host.clock.wall().as_millis(), by: &who, from: &origin };
+    let remove = RemoveAgent {
+        name,
+        now_ms: context.host.clock.wall().as_millis(),
+        requested_by: &who,
+        client_address: &origin,
+    };
     context.cluster.consensus.propose(&remove).await.map_err(ApiError::conflict_if_refused)?;
     audited::log_only(context, request, event::AGENT_REMOVE, format!("agent {name}"));
     Ok(())
@@ -84,11 +90,11 @@ pub(crate) async fn apply_change(
     let attempt = |what: String| Attempt::begin(context, api_request, event_of(request.op), what);
     let forced = if request.force { " by force" } else { "" };
     let myself = consensus.identity().node_id.to_string();
-    if request.node == myself {
+    if request.node_id_or_name == myself {
         // Recorded before the change, because a node that has left the cluster cannot write to the audit.
         attempt(format!("node {myself} asked{forced}")).end(&Ok::<(), MembershipError>(()));
     }
-    let mut attempt = attempt(format!("node {}{forced}", request.node));
+    let mut attempt = attempt(format!("node {}{forced}", request.node_id_or_name));
     let done = consensus.membership().change_membership(request).await;
     if let Ok(done) = &done {
         attempt.set_description(format!("{} (node {}){forced}", done.name, done.id));
@@ -108,12 +114,12 @@ fn event_of(op: MembershipOp) -> &'static str {
 
 /// Returns the response after the removal of an agent.
 pub(crate) fn removed_agent(name: String) -> api::MembershipResponse {
-    to_api(MembershipOutcome { id: 0, name, done: Completion::Now, voters: 0, tolerance: 0 })
+    to_api(MembershipOutcome { id: 0, name, completion: Completion::Now, voter_count: 0, failure_tolerance: 0 })
 }
 
-fn to_api(done: MembershipOutcome) -> api::MembershipResponse {
-    let MembershipOutcome { id, name, done, voters, tolerance } = done;
-    let (already, pending) = match done {
+fn to_api(completion: MembershipOutcome) -> api::MembershipResponse {
+    let MembershipOutcome { id, name, completion, voter_count, failure_tolerance } = completion;
+    let (already, pending) = match completion {
         Completion::Now => (false, None),
         Completion::Already => (true, None),
         Completion::Later(why) => (false, Some(why)),
@@ -124,7 +130,7 @@ fn to_api(done: MembershipOutcome) -> api::MembershipResponse {
         done: pending.is_none(),
         already,
         pending,
-        voters,
-        failure_tolerance: tolerance,
+        voters: voter_count,
+        failure_tolerance,
     }
 }

@@ -22,8 +22,8 @@ use crate::telemetry::chain;
 use condition::Conditions;
 use konsul_api::ca::OwnCertificate;
 use konsul_api::cluster::{
-    Agents, ClusterStatus, DigestResponse, Leader, Listener, Member, NodeStatus, Role, SnapshotResponse,
-    TransferRequest, TransferResponse,
+    AgentCounts, ClusterStatus, DigestResponse, Leader, LeaderTransferRequest, LeaderTransferResponse, Listener,
+    Member, NodeStatus, Role, SnapshotResponse,
 };
 use konsul_api::number::{majority, to_u64};
 use konsul_api::text::hex;
@@ -61,11 +61,11 @@ const fn build_snapshot(method: Method) -> Route {
 const fn transfer_leadership(method: Method) -> Route {
     let summary = "Transfer leadership to a named node, or to the best one";
     RouteBuilder::cluster(method, "/v1/cluster/transfer-leadership", summary)
-        .body(RequestBody::optional_json::<TransferRequest>())
+        .body(RequestBody::optional_json::<LeaderTransferRequest>())
         .handler(Handler::Member(|context, request, body| Box::pin(transfer(context, request, body))))
 }
 
-impl Object<'_> for TransferRequest {
+impl Object<'_> for LeaderTransferRequest {
     fn fields(&mut self, list: &mut FieldList<'_>) {
         list.field("to", &mut self.to, "The id or name of the new leader. Default: the best follower.");
     }
@@ -91,13 +91,13 @@ async fn peers(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 async fn digest(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let consensus = &context.cluster.consensus;
     if let Some(index) = request.options.seen_index {
-        let come = consensus.watches().applied_at_least(Index::new(index));
+        let come = consensus.watches().until_applied(Index::new(index));
         let come = tokio::select! {
             come = tokio::time::timeout(request.options.wait, come) => come.is_ok(),
             () = context.stop.cancelled() => false,
         };
         if !come {
-            let applied = consensus.watches().applied();
+            let applied = consensus.watches().applied_index();
             let text = format!("this node is at index {applied}, not yet at {index}; try again or ask another node");
             return Err(ApiError::timed_out(text));
         }
@@ -106,7 +106,7 @@ async fn digest(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let view = consensus.state().view()?;
     // The digest reads the whole state, so it must not run on a thread that serves other requests.
     let digested = context.tasks.spawn_blocking(move || {
-        let index = view.applied()?;
+        let index = view.applied_index()?;
         Ok::<_, StateError>((index, view.digest()?))
     });
     let (index, digest) = digested.await??;
@@ -115,18 +115,22 @@ async fn digest(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 
 /// Builds a snapshot of this node's state, so that its log can be purged.
 async fn snapshot(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let info = context.cluster.consensus.snapshot().await?;
+    let info = context.cluster.consensus.build_snapshot().await?;
     let sha256 = hex(&info.sha256);
     Ok(request.respond_json(&SnapshotResponse { index: info.index, term: info.term, bytes: info.bytes, sha256 }))
 }
 
 async fn transfer(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = upload::read(body, membership::NODE_LIMIT).await?;
-    let request: TransferRequest = object::read_native(&text)
+    let request: LeaderTransferRequest = object::read_native(&text)
         .map_err(|why| ApiError::bad_request(format!("transfer request: {why}; send {{\"to\": \"<node>\"}}")))?;
     let moved = audited::transfer(context, api_request, request.to.as_deref()).await;
     let (from, to, took) = moved.map_err(ApiError::Transfer)?;
-    Ok(api_request.respond_json(&TransferResponse { from: leader_of(from), to: leader_of(to), took_ms: millis(took) }))
+    Ok(api_request.respond_json(&LeaderTransferResponse {
+        from: leader_of(from),
+        to: leader_of(to),
+        took_ms: millis(took),
+    }))
 }
 
 /// The status of a node that is in no cluster yet.
@@ -158,7 +162,7 @@ pub(crate) async fn describe(context: &Context) -> ClusterStatus {
     let status = consensus.status();
     let conditions = Conditions::fetch(consensus, &status).await;
     let mut described = cluster_status(status, &conditions);
-    let newest = consensus.state().view().and_then(|view| view.times()).map_or(0, |times| times.wall_ms);
+    let newest = consensus.state().view().and_then(|view| view.last_command_times()).map_or(0, |times| times.wall_ms);
     described.node.newest_write = (newest > 0).then(|| rfc3339(newest));
     described.node.warnings = certificates.warnings();
     described.node.certificate = certificates.certificate().map(|own| OwnCertificate {
@@ -183,14 +187,14 @@ pub(crate) async fn describe(context: &Context) -> ClusterStatus {
 }
 
 /// Counts the agents; `None`: there are none.
-fn agents(view: &View) -> Result<Option<Agents>, StateError> {
+fn agents(view: &View) -> Result<Option<AgentCounts>, StateError> {
     let hosts = view.agent_hosts()?;
     let mut silent = 0;
     for host in &hosts {
         let health = view.check(host.value.name, SERF_HEALTH)?;
         silent += u64::from(health.is_some_and(|check| check.value.status == CheckStatus::Critical));
     }
-    Ok((!hosts.is_empty()).then(|| Agents { count: to_u64(hosts.len()), silent }))
+    Ok((!hosts.is_empty()).then(|| AgentCounts { count: to_u64(hosts.len()), silent }))
 }
 
 fn cluster_status(status: raft::Status, conditions: &Conditions) -> ClusterStatus {
@@ -203,7 +207,7 @@ fn cluster_status(status: raft::Status, conditions: &Conditions) -> ClusterStatu
     let healthy = status.is_membership_stable && voters.peek().is_some() && voters.all(can_vote);
     ClusterStatus {
         cluster_id: status.cluster_id.map(|id| uuid::Uuid::from_bytes(id).to_string()).unwrap_or_default(),
-        has_quorum: status.contact.known_leader,
+        has_quorum: status.contact.is_leader_known,
         failure_tolerance: u32::try_from(tolerance).unwrap_or(u32::MAX),
         healthy: conditions.is_from_leader.then_some(healthy),
         leader: status.leader.map(leader_of),
@@ -220,20 +224,20 @@ fn cluster_status(status: raft::Status, conditions: &Conditions) -> ClusterStatu
             applied_index: status.applied_index,
             snapshot_index: status.snapshot_index,
             last_contact_ms: if status.contact.is_leader { Some(0) } else { status.contact.since_heard.map(millis) },
-            read_only: status.read_only,
-            fenced: status.fenced,
+            read_only: status.read_only_reason,
+            fenced: status.fence_reason,
             ..NodeStatus::default()
         },
     }
 }
 
 fn leader_of(peer: raft::Peer) -> Leader {
-    Leader { id: peer.id, name: peer.info.name, rpc: peer.info.rpc, http: peer.info.http }
+    Leader { id: peer.id, name: peer.info.name, rpc: peer.info.peer_address, http: peer.info.http_url }
 }
 
 fn member_of(member: raft::MemberStatus, conditions: &Conditions) -> Member {
     let condition = conditions.get(member.peer.id);
-    let role = match (member.is_leader, member.voter) {
+    let role = match (member.is_leader, member.is_voter) {
         (true, _) => Role::Leader,
         (false, true) => Role::Follower,
         (false, false) => Role::Learner,
@@ -241,10 +245,10 @@ fn member_of(member: raft::MemberStatus, conditions: &Conditions) -> Member {
     Member {
         id: member.peer.id,
         name: member.peer.info.name,
-        rpc: member.peer.info.rpc,
-        http: member.peer.info.http,
+        rpc: member.peer.info.peer_address,
+        http: member.peer.info.http_url,
         role,
-        voter: member.voter,
+        voter: member.is_voter,
         lag: condition.and_then(|known| known.lag),
         behind_ms: None,
         last_contact_ms: condition.and_then(|known| known.last_contact).map(millis),
@@ -263,14 +267,14 @@ mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
-    fn member(id: u64, voter: bool, lag: Option<u64>, contact_ms: u64) -> raft::MemberStatus {
+    fn member(id: u64, is_voter: bool, lag_entries: Option<u64>, contact_ms: u64) -> raft::MemberStatus {
         raft::MemberStatus {
             peer: raft::Peer { id, info: NodeInfo { name: format!("n{id}"), ..NodeInfo::default() } },
-            voter,
+            is_voter,
             is_leader: id == 1,
-            lag,
+            lag_entries,
             last_contact: Some(Duration::from_millis(contact_ms)),
-            fenced: false,
+            is_fenced: false,
             progress: None,
         }
     }
@@ -290,14 +294,17 @@ mod tests {
             commit_index: 9,
             applied_index: 9,
             snapshot_index: 0,
-            contact: raft::Contact { is_leader: true, ..raft::Contact::with_age(true, Duration::ZERO) },
+            contact: raft::LeaderContact {
+                is_leader: true,
+                ..raft::LeaderContact::with_staleness(true, Duration::ZERO)
+            },
             leader: Some(members[0].peer.clone()),
-            voter_sets: vec![members.iter().filter(|m| m.voter).map(|m| m.peer.id).collect()],
+            voter_sets: vec![members.iter().filter(|m| m.is_voter).map(|m| m.peer.id).collect()],
             is_membership_stable: true,
             membership_index: 5,
             members,
-            read_only: None,
-            fenced: None,
+            read_only_reason: None,
+            fence_reason: None,
         }
     }
 
@@ -335,7 +342,8 @@ mod tests {
 
     fn follower() -> raft::Status {
         let status = leader_status((1..=3).map(|id| member(id, true, None, 0)).collect());
-        let contact = raft::Contact { is_leader: false, since_heard: Some(Duration::from_millis(7)), ..status.contact };
+        let contact =
+            raft::LeaderContact { is_leader: false, since_heard: Some(Duration::from_millis(7)), ..status.contact };
         let members = status.members.iter().map(|member| raft::MemberStatus { last_contact: None, ..member.clone() });
         raft::Status {
             node: status.members[1].peer.clone(),
@@ -389,7 +397,7 @@ mod tests {
     #[test]
     fn without_a_leader_a_node_lists_the_reachable_members_and_no_tolerance() {
         let mut status = follower();
-        (status.leader, status.contact.known_leader) = (None, false);
+        (status.leader, status.contact.is_leader_known) = (None, false);
         let others = BTreeMap::from([(1, Err("connection refused".to_owned())), (3, Ok(()))]);
         let status = cluster_status(status, &Conditions::from_probes(2, others));
         assert_eq!((status.healthy, status.failure_tolerance), (None, 0));
@@ -403,7 +411,7 @@ mod tests {
     #[test]
     fn a_fenced_voter_adds_no_failure_tolerance() {
         let mut status = leader_status((1..=3).map(|id| member(id, true, Some(0), 0)).collect());
-        status.members[2].fenced = true;
+        status.members[2].is_fenced = true;
         let status = leader_report(status);
         assert_eq!((status.healthy, status.failure_tolerance), (Some(false), 0));
         assert_eq!(status.members[2].state, Some(MemberState::Unhealthy));

@@ -49,12 +49,12 @@ async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let locks = page.sessions.iter_mut().flat_map(|session| &mut session.locks);
     locks.filter(|lock| !guard.shows_key(lock.key.as_bytes())).for_each(|lock| HIDDEN.clone_into(&mut lock.key));
     // Without a leader, no session expires and none is renewed.
-    if context.leader_contact().known_leader {
+    if context.leader_contact().is_leader_known {
         let ids: Vec<[u8; 16]> =
             page.sessions.iter().filter_map(|session| id::parse(session.id.as_bytes()).ok()).collect();
         let now_ms = context.host.clock.wall().as_millis();
         // The leader may have changed meanwhile. The list is useful even without the times.
-        let left = context.cluster.consensus.sessions().remaining(&ids).await.unwrap_or_default();
+        let left = context.cluster.consensus.sessions().remaining_ttls(&ids).await.unwrap_or_default();
         for (session, left) in page.sessions.iter_mut().zip(left) {
             session.expires_in_ms = left.map(millis);
             session.expires_at = session.expires_in_ms.map(|left_ms| rfc3339(now_ms.saturating_add(left_ms)));
@@ -98,7 +98,7 @@ fn status(view: &View, session: &Session<'_>) -> Result<SessionStatus, StateErro
         ttl: if session.ttl_ms == 0 { String::new() } else { session.ttl.to_owned() },
         expires_at: None,
         expires_in_ms: None,
-        behavior: session.behavior.word().to_owned(),
+        behavior: session.behavior.api_name().to_owned(),
         lock_delay_ms: millis(Duration::from_nanos(session.lock_delay_ns)),
         checks: session.all_checks().into_iter().map(str::to_owned).collect(),
         locks: locks.collect(),

@@ -37,7 +37,7 @@ async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let (state, skews) =
         tokio::join!(raft::upgrade_state(consensus), clock_skew::measure(consensus, context.host.clock));
     let state = state?;
-    let (now, newest) = (state.cluster_version, state.newest());
+    let (now, newest) = (state.cluster_version, state.newest_supported_version());
     Ok(request.respond_json(&UpgradeStatus {
         cluster_version: now,
         newest,
@@ -47,16 +47,16 @@ async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     }))
 }
 
-fn member(MemberBinary { peer, voter, binary }: MemberBinary, skews: &BTreeMap<u64, u64>) -> UpgradeMember {
+fn member(MemberBinary { peer, is_voter, binary }: MemberBinary, skews: &BTreeMap<u64, u64>) -> UpgradeMember {
     let (found, why) = match binary {
         Ok(binary) => (Some(binary), None),
         Err(why) => (None, Some(why)),
     };
-    let understands = found.as_ref().map(|binary| binary.supported);
+    let understands = found.as_ref().map(|binary| binary.supported_versions);
     UpgradeMember {
         id: peer.id,
         name: peer.info.name,
-        voter,
+        voter: is_voter,
         version: found.map(|binary| binary.version),
         oldest: understands.map(|(oldest, _)| oldest),
         newest: understands.map(|(_, newest)| newest),
@@ -77,7 +77,7 @@ async fn finalize(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         Err(_) => attempt.end(&finalized),
     }
     let (from, to) = finalized.map_err(|error| match error {
-        UpgradeError::State { source } => ApiError::from(source),
+        UpgradeError::StateUnreadable { source } => ApiError::from(source),
         UpgradeError::Propose(error) => ApiError::from(error),
         UpgradeError::Blocked { .. } => ApiError::conflict(error.to_string()),
     })?;

@@ -13,7 +13,7 @@ use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::route::{Acl, Handler, Method, PRETTY, Param, RequestBody, Route, RouteBuilder};
 use crate::issuer::IssuerError;
 use crate::telemetry::chain;
-use konsul_api::identity::{ClientRequest, RotationRequest, TenantRequest};
+use konsul_api::identity::{ClientRequest, KeyRotationRequest, TenantRequest};
 use konsul_state::Resource;
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -36,7 +36,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::Member(|context, request, _| Box::pin(tenant::delete(context, request)))),
     write(Method::Post, "/v1/identity/rotate/{tenant}", "Replace the signing key of a tenant by the next one")
         .params(&[TENANT, PRETTY])
-        .body(RequestBody::optional_json::<RotationRequest>())
+        .body(RequestBody::optional_json::<KeyRotationRequest>())
         .handler(Handler::Member(|context, request, body| Box::pin(tenant::rotate(context, request, body)))),
     read("/v1/identity/clients/{tenant}", "List the clients of a tenant")
         .params(&[TENANT, PRETTY])
@@ -87,7 +87,7 @@ impl Object<'_> for TenantRequest {
     }
 }
 
-impl Object<'_> for RotationRequest {
+impl Object<'_> for KeyRotationRequest {
     fn fields(&mut self, list: &mut FieldList<'_>) {
         list.field(
             "compromised",

@@ -9,7 +9,7 @@ use crate::http::protocol::upload::Upload;
 use crate::issuer::{Key, KeySet, NewTenant, Rotation, Stage, Tenant};
 use crate::telemetry::chain;
 use hyper::Uri;
-use konsul_api::identity::{DeleteResponse, KeyStage, RotationRequest, Tenant as Shown, TenantKey, TenantRequest};
+use konsul_api::identity::{DeleteResponse, KeyRotationRequest, KeyStage, Tenant as Shown, TenantKey, TenantRequest};
 use konsul_api::time::rfc3339;
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn to_api(tenant: &Tenant, keys: &KeySet) -> Shown {
     Shown {
         name: tenant.name.clone(),
         issuer: tenant.issuer.clone(),
-        token_ttl: duration::text(tenant.lifetime),
+        token_ttl: duration::format_like_go(tenant.lifetime),
         created_at: rfc3339(tenant.created_ms),
         keys: keys.keys().iter().map(key).collect(),
     }
@@ -53,7 +53,8 @@ fn parse_lifetime(text: Option<&str>) -> Result<Option<Duration>, ApiError> {
 fn api_host_names(context: &Context) -> Vec<String> {
     let members = context.cluster.consensus.status().members;
     let host = |url: &str| url.parse::<Uri>().ok().and_then(|uri| uri.host().map(str::to_owned));
-    let named = members.iter().flat_map(|member| [Some(member.peer.info.name.clone()), host(&member.peer.info.http)]);
+    let named =
+        members.iter().flat_map(|member| [Some(member.peer.info.name.clone()), host(&member.peer.info.http_url)]);
     named.flatten().chain(context.host.limits.current().allowed_hosts.iter().cloned()).collect()
 }
 
@@ -91,7 +92,7 @@ pub(super) async fn change(context: &Context, request: &ApiRequest<'_>, upload: 
         return Err(ApiError::conflict(text));
     }
     if let Some(life) = parse_lifetime(token_ttl.as_deref())? {
-        let what = format!("tenant {name}: tokens are valid for {}", duration::text(life));
+        let what = format!("tenant {name}: tokens are valid for {}", duration::format_like_go(life));
         audited(context, request, what, context.cluster.issuer.set_lifetime(name, life)).await?;
     }
     read(context, request).await
@@ -104,7 +105,7 @@ pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiRe
 }
 
 pub(super) async fn rotate(context: &Context, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
-    let RotationRequest { compromised } = body(upload).await?;
+    let KeyRotationRequest { compromised } = body(upload).await?;
     let name = name(request)?;
     drop(context.cluster.issuer.records().tenant(name).await.map_err(api_error)?);
     let (how, what) = match compromised {

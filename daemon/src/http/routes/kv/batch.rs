@@ -103,7 +103,7 @@ async fn write(context: &Context, api_request: &ApiRequest<'_>, body: Upload) ->
     let changes = context.client_proposer(api_request).with_history(if is_undoable {
         KeepHistory::Required
     } else {
-        KeepHistory::Usual
+        KeepHistory::BestEffort
     });
     if is_undoable {
         check_undoable(context, api_request, &batch).await?;
@@ -114,9 +114,10 @@ async fn write(context: &Context, api_request: &ApiRequest<'_>, body: Upload) ->
     let committed =
         audited::audit_deletion(context, api_request, &trees, proposed, |committed| committed.outcome.applied).await;
     let committed = committed.map_err(ApiError::conflict_if_refused)?;
-    let KvBatchOutcome { applied, results } = committed.outcome;
-    let undone = atomic && results.contains(&false);
-    let mut response = api_request.respond_json(&BatchResponse { applied, index: committed.index.get(), results });
+    let KvBatchOutcome { applied, conditions_held } = committed.outcome;
+    let undone = atomic && conditions_held.contains(&false);
+    let mut response =
+        api_request.respond_json(&BatchResponse { applied, index: committed.index.get(), results: conditions_held });
     if undone {
         *response.status_mut() = status::ROLLED_BACK;
     }

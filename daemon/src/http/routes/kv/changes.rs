@@ -2,8 +2,10 @@
 //! import would otherwise fill a list, and a deleted prefix could only be put back key by key.
 
 use crate::acl::Guard;
-use konsul_api::history::{ChangeCursor, ChangeGroup, ChangeKind as Kind, KeyChange, OldValue, Writer, WriterKind};
-use konsul_api::kv::NOTIFICATIONS;
+use konsul_api::history::{
+    AuthorKind, ChangeAuthor, ChangeCursor, ChangeGroup, ChangeKind as Kind, KeyChange, OldValue,
+};
+use konsul_api::kv::NOTIFICATIONS_KEY;
 use konsul_state::{Author, ChangeKind, StateError, View, WriteInfo};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -60,7 +62,7 @@ impl<'v> Groups<'v> {
 
 impl Group<'_> {
     fn contains(&self, change: &konsul_state::KeyChange<'_>) -> bool {
-        let (own, other) = (&self.newest.written, &change.written);
+        let (own, other) = (&self.newest.write_info, &change.write_info);
         let is_deletion = |kind| kind == ChangeKind::Deleted;
         if own.author != other.author
             || own.author == Author::Unknown
@@ -81,7 +83,7 @@ impl Group<'_> {
             names: self.keys.iter().take(LISTED_KEYS_MAX).map(|key| text(key)).collect(),
             folder: text(self.common_prefix()),
             oldest: ChangeCursor {
-                index: self.oldest.written.index.get(),
+                index: self.oldest.write_info.index.get(),
                 key: text(key),
                 key_base64: if std::str::from_utf8(key).is_ok() { Vec::new() } else { key.to_vec() },
             },
@@ -109,7 +111,7 @@ pub(crate) fn newest(view: &View, guard: &Guard) -> Result<Vec<KeyChange>, State
     let mut groups = Groups::new(OVERVIEW_GROUPS);
     for change in view.kv_changes(None)?.take(SCANNED_CHANGES_MAX) {
         let change = change?;
-        if change.key != NOTIFICATIONS.as_bytes() && guard.shows_key(change.key) && groups.add(change).is_break() {
+        if change.key != NOTIFICATIONS_KEY.as_bytes() && guard.shows_key(change.key) && groups.add(change).is_break() {
             break;
         }
     }
@@ -124,9 +126,9 @@ pub(crate) fn to_api(
 ) -> Result<KeyChange, StateError> {
     let old = change.old.map(|old| {
         Ok::<_, StateError>(OldValue {
-            index: old.written.index.get(),
-            time: old.written.time_ms,
-            writer: writer(view, &old.written)?,
+            index: old.write_info.index.get(),
+            time: old.write_info.time_ms,
+            writer: writer(view, &old.write_info)?,
             flags: old.flags,
             size: u64::try_from(old.value.len()).expect("usize is at most 64 bits"),
             value: (value_bytes_max > 0 && old.value.len() <= value_bytes_max).then(|| old.value.to_vec()),
@@ -135,9 +137,9 @@ pub(crate) fn to_api(
     Ok(KeyChange {
         key: String::from_utf8_lossy(change.key).into_owned(),
         key_base64: if std::str::from_utf8(change.key).is_ok() { Vec::new() } else { change.key.to_vec() },
-        index: change.written.index.get(),
-        time: change.written.time_ms,
-        writer: writer(view, &change.written)?,
+        index: change.write_info.index.get(),
+        time: change.write_info.time_ms,
+        writer: writer(view, &change.write_info)?,
         kind: match change.kind {
             ChangeKind::Created => Kind::Created,
             ChangeKind::Changed => Kind::Changed,
@@ -149,20 +151,22 @@ pub(crate) fn to_api(
 }
 
 /// Describes the client that wrote something.
-pub(crate) fn writer(view: &View, written: &WriteInfo<'_>) -> Result<Writer, StateError> {
+pub(crate) fn writer(view: &View, written: &WriteInfo<'_>) -> Result<ChangeAuthor, StateError> {
     Ok(match written.author {
-        Author::Unknown => Writer { kind: WriterKind::Unknown, id: String::new(), name: String::new() },
-        Author::Restore => Writer { kind: WriterKind::Restore, id: String::new(), name: String::new() },
+        Author::Unknown => ChangeAuthor { kind: AuthorKind::Unknown, id: String::new(), name: String::new() },
+        Author::Restore => ChangeAuthor { kind: AuthorKind::Restore, id: String::new(), name: String::new() },
         Author::Token(accessor) => {
             let token = view.acl_token(&accessor)?;
             let name = token.map(|token| token.value.description.to_owned()).unwrap_or_default();
-            Writer { kind: WriterKind::Token, id: Uuid::from_bytes(accessor).to_string(), name }
+            ChangeAuthor { kind: AuthorKind::Token, id: Uuid::from_bytes(accessor).to_string(), name }
         }
-        Author::User(id) => {
+        Author::UnixUser(id) => {
             let name = if id == 0 { "root" } else { "" };
-            Writer { kind: WriterKind::User, id: id.to_string(), name: name.to_owned() }
+            ChangeAuthor { kind: AuthorKind::User, id: id.to_string(), name: name.to_owned() }
         }
-        Author::Node(name) => Writer { kind: WriterKind::Node, id: name.to_owned(), name: name.to_owned() },
+        Author::AnonymousViaNode(name) => {
+            ChangeAuthor { kind: AuthorKind::Node, id: name.to_owned(), name: name.to_owned() }
+        }
     })
 }
 
@@ -171,12 +175,12 @@ mod tests {
     use super::*;
     use konsul_state::Index;
 
-    const DEPLOY_AUTHOR: Author<'_> = Author::User(7);
-    const OTHER_AUTHOR: Author<'_> = Author::User(8);
+    const DEPLOY_AUTHOR: Author<'_> = Author::UnixUser(7);
+    const OTHER_AUTHOR: Author<'_> = Author::UnixUser(8);
 
     fn change<'k>(key: &'k str, kind: ChangeKind, index: u64, author: Author<'k>) -> konsul_state::KeyChange<'k> {
-        let written = WriteInfo { index: Index::new(index), time_ms: Some(index * 1_000), author };
-        konsul_state::KeyChange { key: key.as_bytes(), kind, written, old: None }
+        let write_info = WriteInfo { index: Index::new(index), time_ms: Some(index * 1_000), author };
+        konsul_state::KeyChange { key: key.as_bytes(), kind, write_info, old: None }
     }
 
     #[test]

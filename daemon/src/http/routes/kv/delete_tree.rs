@@ -6,7 +6,7 @@ use crate::http::permissions::ClientProposer;
 use crate::http::protocol::error::ApiError;
 use crate::http::read::large::Workers;
 use crate::raft::{Committed, Consensus, Consistency, NotCommitted};
-use konsul_state::{KeepHistory, KvBatch, KvWrite, Part, Proposal, STEP_KEYS_MAX};
+use konsul_state::{DeletionTarget, KeepHistory, KvBatch, KvWrite, Proposal, STEP_KEYS_MAX};
 use std::time::Duration;
 
 /// Up to this number, the thread that serves the request counts the keys itself.
@@ -55,11 +55,11 @@ impl TreeDeletion {
     async fn run(mut self) -> Result<bool, ApiError> {
         while let Some(parts) = self.next().await? {
             // The history keeps a deletion whole or not at all, and it has no space for one with several steps.
-            self.proposer = self.proposer.clone().with_history(KeepHistory::Nothing);
-            let ops = parts.iter().map(Part::deletion).collect();
+            self.proposer = self.proposer.clone().with_history(KeepHistory::Never);
+            let ops = parts.iter().map(DeletionTarget::to_delete_write).collect();
             let index = self.propose(&KvBatch { atomic: false, ops }).await?.index;
             self.is_begun = true;
-            let applied = self.consensus.watches().applied_at_least(index);
+            let applied = self.consensus.watches().until_applied(index);
             if tokio::time::timeout(APPLY_TIMEOUT, applied).await.is_err() {
                 return Err(self.interrupted(&"this node is too far behind the log"));
             }
@@ -68,11 +68,11 @@ impl TreeDeletion {
     }
 
     /// Returns what the next step deletes, or `None` if one command can delete the rest.
-    async fn next(&self) -> Result<Option<Vec<Part>>, ApiError> {
+    async fn next(&self) -> Result<Option<Vec<DeletionTarget>>, ApiError> {
         let permit = self.consensus.permit(Consistency::Stale).await?;
         let (view, prefix) = (self.consensus.view(&permit)?, self.prefix.clone());
         let mut turn = self.workers.begin_job();
-        let found = self.workers.run(&mut turn, move || view.first_part(&prefix, STEP_KEYS_MAX));
+        let found = self.workers.run(&mut turn, move || view.first_deletion_step(&prefix, STEP_KEYS_MAX));
         Ok(found.await.ok_or_else(ApiError::stopping)??)
     }
 

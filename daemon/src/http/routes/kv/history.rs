@@ -149,7 +149,7 @@ impl HistoryQuery {
     fn index_of(&self, view: &View) -> Result<Index, ApiError> {
         Ok(match self.list {
             Some(_) => view.kv_changes_index()?,
-            None => view.kv_get(&self.path)?.1.max(view.kv_forgotten_index()?),
+            None => view.kv_get(&self.path)?.1.max(view.kv_history_forget_index()?),
         })
     }
 
@@ -177,7 +177,7 @@ impl HistoryQuery {
         let mut groups = Groups::new(list.limit);
         for change in view.kv_changes(before)? {
             let change = change?;
-            if change.written.time_ms.is_some_and(|time_ms| time_ms < list.since_ms) {
+            if change.write_info.time_ms.is_some_and(|time_ms| time_ms < list.since_ms) {
                 break;
             }
             if !change.key.starts_with(&self.path) || !guard.shows_key(change.key) {
@@ -210,7 +210,7 @@ impl HistoryQuery {
         if is_tree && !guard.may_list(&self.path) {
             return Ok(None);
         }
-        let excluded = view.kv_exclusion(&self.path, is_tree)?;
+        let excluded = view.kv_history_exclusion(&self.path, is_tree)?;
         Ok(excluded.map(|path| {
             let what = if path.is_empty() { "all keys".to_owned() } else { quoted(path) };
             format!("a client excluded {what} (`konsulctl kv forget --always`)")
@@ -222,19 +222,19 @@ impl HistoryQuery {
 async fn forget(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let (path, is_tree) = (request.path_suffix, request.query.has("recurse"));
     check_key(path, is_tree)?;
-    let keeps = match request.query.first("always") {
+    let keeps_future_history = match request.query.first("always") {
         None => None,
         Some(b"" | b"true") => Some(false),
         Some(b"false") => Some(true),
         Some(other) => return Err(ApiError::bad_request(format!("always: {} is not true or false", quoted(other)))),
     };
-    if keeps.is_none() && !context.cluster.consensus.state().view()?.has_kv_history()? {
+    if keeps_future_history.is_none() && !context.cluster.consensus.state().view()?.has_kv_history()? {
         // Nothing was kept yet.
         return Ok(bool_response(true, request.pretty()));
     }
     let what = format!("old values of {}{}", if is_tree { "the keys under " } else { "" }, quoted(path));
     let attempt = Attempt::begin(context, request, event::KV_FORGET, what);
-    let forgotten = forget_all(context, request, ForgetHistory { path, is_tree, keeps }).await;
+    let forgotten = forget_all(context, request, ForgetHistory { path, is_tree, keeps_future_history }).await;
     attempt.end(&forgotten);
     forgotten.map(|()| bool_response(true, request.pretty()))
 }
@@ -262,19 +262,19 @@ async fn forget_all(context: &Context, request: &ApiRequest<'_>, command: Forget
 mod tests {
     use super::*;
     use crate::http::HttpLimits;
-    use crate::storage::Scratch;
+    use crate::storage::ScratchState;
     use konsul_api::acl::{AgentPermissions, AgentRule};
     use konsul_state::{Command, FormCluster, KvWrite, VERSION_OF_AGENTS};
 
     #[test]
     fn a_client_sees_no_difference_between_a_prefix_with_hidden_changes_and_one_without() {
         let dir = tempfile::tempdir().unwrap();
-        let scratch = Scratch::create(dir.path()).unwrap();
+        let scratch = ScratchState::create(dir.path()).unwrap();
         let commands = [
             Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_AGENTS }),
             Command::Kv(KvWrite::Set { key: b"payroll/salaries", value: b"1", flags: 0 }),
             Command::Kv(KvWrite::Set { key: b"app/color", value: b"blue", flags: 0 }),
-            Command::ForgetHistory(ForgetHistory { path: b"vault/", is_tree: true, keeps: Some(false) }),
+            Command::ForgetHistory(ForgetHistory { path: b"vault/", is_tree: true, keeps_future_history: Some(false) }),
         ];
         for (index, command) in (1..).zip(&commands) {
             let mut bytes = Vec::new();

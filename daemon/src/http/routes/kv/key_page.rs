@@ -145,7 +145,7 @@ impl KeyPageQuery {
     fn summary(&self, view: &View, key: &[u8]) -> Result<KeySummary, StateError> {
         let is_directory = self.is_prefix(key);
         let entry = if is_directory { None } else { view.kv_get(key)?.0 };
-        let written = if is_directory { None } else { view.kv_written(key)? };
+        let written = if is_directory { None } else { view.kv_write_info(key)? };
         Ok(KeySummary {
             name: text(&key[self.parent_prefix_len()..]),
             key: text(key),
@@ -183,12 +183,12 @@ fn preview(value: &[u8]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::Scratch;
+    use crate::storage::ScratchState;
     use konsul_state::{Command, KvWrite, Outcome};
 
-    fn state_with(keys: &[&str]) -> (tempfile::TempDir, Scratch) {
+    fn state_with(keys: &[&str]) -> (tempfile::TempDir, ScratchState) {
         let dir = tempfile::tempdir().unwrap();
-        let scratch = Scratch::create(dir.path()).unwrap();
+        let scratch = ScratchState::create(dir.path()).unwrap();
         let mut batch = scratch.store().batch().unwrap();
         for (index, key) in (1..).zip(keys) {
             let mut command = Vec::new();

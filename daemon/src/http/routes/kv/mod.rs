@@ -64,7 +64,7 @@ const RECURSE_DELETE: Param = Param::new("recurse", "Delete every key that start
 const KEYS: Param = Param::new("keys", "Only the keys that start with the path.");
 const SEPARATOR: Param = Param::new("separator", "Cut each key after the first separator behind the prefix.");
 const LITERAL: Param = Param::new(
-    konsul_api::kv::LITERAL,
+    konsul_api::kv::LITERAL_KEY_PARAMETER,
     "Use the key exactly as in the path, decoded once, even if it begins with `/` or contains `//`, `.`, `..` or \
      unprintable characters. Escape its slashes (%2F), so that libraries and proxies do not change the path.",
 );
@@ -156,7 +156,7 @@ async fn propose(context: &Context, request: &ApiRequest<'_>, write: KvWrite<'_>
     let changes = context.client_proposer(request).with_history(if is_undoable {
         KeepHistory::Required
     } else {
-        KeepHistory::Usual
+        KeepHistory::BestEffort
     });
     let proposed = async {
         let written = changes.propose(&write, |guard, _| authorize(guard, &write)).await;

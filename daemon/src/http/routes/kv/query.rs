@@ -7,7 +7,7 @@ use crate::http::protocol::json;
 use crate::http::read::large::{Document, PIECE_BYTES, Part};
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
 use crate::watch::Topic;
-use konsul_state::{Entry, Index, Level, ListIndex, ListLimit, Resource, View, WatchKind};
+use konsul_state::{Entry, Index, Level, ListIndexScan, ListLimit, Resource, View, WatchKind};
 
 /// The bounds for a read on the threads that serve requests. It takes less than a tenth of a millisecond.
 const INLINE_LIMIT: ListLimit = ListLimit { records: 1_000, bytes: PIECE_BYTES };
@@ -113,7 +113,7 @@ impl Query for KvQuery {
         guard.require_list(&self.key)?;
         let parts = vec![Part::Text(b"[".to_vec()), list, Part::Text(b"]".to_vec())];
         Ok(LargeRead::List {
-            index: ListIndex::of(&self.key),
+            index: ListIndexScan::for_prefix(&self.key),
             document: Document { parts, element_wrapper: ["", ""], pretty: self.pretty, guard: guard.clone() },
             is_absent_if_empty: self.is_absent_if_empty(),
             is_hidden: !guard.may_list(&self.key),

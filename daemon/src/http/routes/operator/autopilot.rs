@@ -8,12 +8,12 @@ use crate::http::audited::{Attempt, describe_changes};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::headers::value;
-use crate::http::protocol::query::{self, parse_duration};
+use crate::http::protocol::query::{self, parse_nanos};
 use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder};
 use crate::http::routes::operator::raft::uuid;
 use crate::leader::{CONSUL_VERSION, Report, ServerReport};
-use crate::raft::{AutopilotConfig, Consensus, Consistency, RecordError, Status, StoredAutopilotConfig};
+use crate::raft::{AutopilotConfig, Consensus, Consistency, RecordWriteError, Status, StoredAutopilotConfig};
 use crate::raft_types::NodeInfo;
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
@@ -65,11 +65,11 @@ fn to_api(stored: &StoredAutopilotConfig) -> AutopilotConfiguration {
     let dead_after = policy.dead_server_after;
     AutopilotConfiguration {
         cleanup_dead_servers: policy.cleanup_dead_servers,
-        last_contact_threshold: duration::text(policy.last_contact_threshold),
+        last_contact_threshold: duration::format_like_go(policy.last_contact_threshold),
         max_trailing_logs: policy.max_trailing_logs,
         min_quorum: policy.min_quorum,
-        server_stabilization_time: duration::text(policy.server_stabilization),
-        dead_server_threshold: (dead_after != usual).then(|| duration::text(dead_after)),
+        server_stabilization_time: duration::format_like_go(policy.server_stabilization),
+        dead_server_threshold: (dead_after != usual).then(|| duration::format_like_go(dead_after)),
         redundancy_zone_tag: policy.redundancy_zone_tag.clone(),
         disable_upgrade_migration: policy.disable_upgrade_migration,
         upgrade_version_tag: policy.upgrade_version_tag.clone(),
@@ -123,11 +123,11 @@ async fn write(
     Err(ApiError::refused("other clients repeatedly changed the configuration of autopilot; try again"))
 }
 
-fn refused(error: RecordError) -> ApiError {
+fn refused(error: RecordWriteError) -> ApiError {
     match error {
-        RecordError::State { source } => source.into(),
-        RecordError::Propose { source, .. } => source.into(),
-        error @ RecordError::Contended { .. } => ApiError::Unexpected { what: error.to_string() },
+        RecordWriteError::ReadState { source } => source.into(),
+        RecordWriteError::Propose { source, .. } => source.into(),
+        error @ RecordWriteError::Contended { .. } => ApiError::Unexpected { what: error.to_string() },
     }
 }
 
@@ -168,7 +168,7 @@ fn parse(text: &[u8]) -> Result<AutopilotConfig, String> {
 /// Reads a duration, and truncates it to whole milliseconds.
 fn millis(value: Value<'_>, place: FieldContext) -> Result<Duration, JsonError> {
     let nanos = match value.kind() {
-        Kind::String => parse_duration(&value.string().unwrap_or_default()),
+        Kind::String => parse_nanos(&value.string().unwrap_or_default()),
         Kind::Number | Kind::Null | Kind::Object | Kind::Array | Kind::Bool => Some(Nanos::read(value, place)?.0),
     };
     let nanos = nanos.and_then(|nanos| u64::try_from(nanos).ok());
@@ -181,14 +181,14 @@ fn millis(value: Value<'_>, place: FieldContext) -> Result<Duration, JsonError> 
 async fn report(context: &Context) -> Result<(Status, Option<Report>), ApiError> {
     let consensus = &context.cluster.consensus;
     consensus.permit(Consistency::Leader).await?;
-    let mut report = consensus.membership().report().await;
+    let mut report = consensus.membership().fetch_autopilot_report().await;
     // A new leader has its first report within a second.
     for _ in 0..REPORT_POLLS_MAX {
         if report.is_some() {
             break;
         }
         tokio::time::sleep(REPORT_POLL_INTERVAL).await;
-        report = consensus.membership().report().await;
+        report = consensus.membership().fetch_autopilot_report().await;
     }
     let decode = |bytes: Bytes| Report::decode(&bytes).map_err(|e| ApiError::Unexpected { what: e.to_string() });
     Ok((consensus.status(), report.map(decode).transpose()?))
@@ -214,8 +214,8 @@ async fn health(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 }
 
 fn rpc_address(server: &ServerReport) -> String {
-    let info = NodeInfo { name: server.name.clone(), rpc: server.rpc.clone(), http: server.http.clone() };
-    info.address().to_owned()
+    let info = NodeInfo { name: server.name.clone(), peer_address: server.rpc.clone(), http_url: server.http.clone() };
+    info.peer_or_client_address().to_owned()
 }
 
 fn condition(server: &ServerReport) -> String {
@@ -223,7 +223,7 @@ fn condition(server: &ServerReport) -> String {
 }
 
 fn last_contact(server: &ServerReport) -> String {
-    duration::text(Duration::from_micros(server.last_contact_us))
+    duration::format_like_go(Duration::from_micros(server.last_contact_us))
 }
 
 fn server_health(status: &Status, server: &ServerReport) -> ServerHealth {

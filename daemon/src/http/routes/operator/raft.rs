@@ -9,7 +9,7 @@ use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, ReadParams, Ro
 use crate::http::routes::cluster::membership;
 use crate::leader::Report;
 use crate::raft::{self, MembershipOp, MembershipRequest, node_uuid};
-use konsul_api::operator::{RaftConfiguration, RaftServer, TransferLeader};
+use konsul_api::operator::{RaftConfiguration, RaftServer, TransferLeaderResult};
 use konsul_state::Resource;
 use std::collections::BTreeMap;
 
@@ -46,10 +46,10 @@ async fn configuration(context: &Context, request: &ApiRequest<'_>) -> ApiResult
     let servers = status.members.iter().map(|member| RaftServer {
         id: uuid(&status, member.peer.id),
         node: member.peer.info.name.clone(),
-        address: member.peer.info.address().to_owned(),
+        address: member.peer.info.peer_or_client_address().to_owned(),
         leader: member.is_leader,
         protocol_version: PROTOCOL.to_owned(),
-        voter: member.voter,
+        voter: member.is_voter,
         last_index: last_indexes.get(&member.peer.id).copied().unwrap_or(0),
     });
     Ok(request.respond_json(&RaftConfiguration { servers: servers.collect(), index: status.membership_index }))
@@ -58,11 +58,17 @@ async fn configuration(context: &Context, request: &ApiRequest<'_>) -> ApiResult
 /// Returns the last log index of each member. Only the leader knows them all; without a leader, a node knows only its own.
 async fn last_indexes(context: &Context, status: &raft::Status) -> BTreeMap<u64, u64> {
     let last = status.last_log_index;
-    let known = status.members.iter().filter_map(|member| Some((member.peer.id, last.saturating_sub(member.lag?))));
+    let known =
+        status.members.iter().filter_map(|member| Some((member.peer.id, last.saturating_sub(member.lag_entries?))));
     let mut indexes: BTreeMap<u64, u64> = known.collect();
     if !status.contact.is_leader {
-        let report =
-            context.cluster.consensus.membership().report().await.and_then(|report| Report::decode(&report).ok());
+        let report = context
+            .cluster
+            .consensus
+            .membership()
+            .fetch_autopilot_report()
+            .await
+            .and_then(|report| Report::decode(&report).ok());
         indexes.extend(report.iter().flat_map(|report| &report.servers).map(|server| (server.id, server.last_index)));
         // The leader's report may be slightly outdated.
         let own = indexes.entry(status.node.id).or_default();
@@ -93,13 +99,13 @@ async fn remove_peer(context: &Context, api_request: &ApiRequest<'_>) -> ApiResu
     let status = context.cluster.consensus.status();
     let found = status.members.iter().find(|member| match what {
         "id" => matches_id(&status, member, wanted),
-        _ => member.peer.info.address().as_bytes() == wanted,
+        _ => member.peer.info.peer_or_client_address().as_bytes() == wanted,
     });
     let Some(member) = found else {
         return Err(ApiError::refused(format!("{what} {} was not found in the Raft configuration", quoted(wanted))));
     };
-    let node = member.peer.id.to_string();
-    let request = MembershipRequest { op: MembershipOp::Remove, node, force: false };
+    let node_id_or_name = member.peer.id.to_string();
+    let request = MembershipRequest { op: MembershipOp::Remove, node_id_or_name, force: false };
     let done = membership::apply_change(context, api_request, request).await;
     done.map_err(|error| ApiError::refused(error.to_string()))?;
     Ok(headers::empty_ok())
@@ -123,5 +129,5 @@ async fn transfer_leader(context: &Context, request: &ApiRequest<'_>) -> ApiResu
     };
     let moved = audited::transfer(context, request, to.as_deref()).await;
     moved.map_err(|error| ApiError::refused(error.to_string()))?;
-    Ok(request.respond_json(&TransferLeader { success: true }))
+    Ok(request.respond_json(&TransferLeaderResult { success: true }))
 }

@@ -2,7 +2,7 @@
 
 use crate::go_format::object::{self, FieldList, Object};
 use crate::http::protocol::error::ApiError;
-use crate::http::protocol::query::{parse_duration, quoted};
+use crate::http::protocol::query::{parse_nanos, quoted};
 use crate::prepared_query::template::{self, PREFIX_MATCH};
 use konsul_api::prepared_query::{Failover, PreparedQuery, QueryDns, ServiceQuery, Template};
 use uuid::Uuid;
@@ -50,7 +50,7 @@ fn refusal(query: &PreparedQuery, datacenter: &str) -> Option<String> {
     if let Some(other) = service.failover.datacenters.iter().flatten().find(|name| *name != datacenter) {
         return invalid(&format!("Failover: datacenter '{other}' does not exist; remove it"));
     }
-    match parse_duration(dns.ttl.as_bytes()) {
+    match parse_nanos(dns.ttl.as_bytes()) {
         _ if dns.ttl.is_empty() => {}
         None => {
             let ttl = &dns.ttl;

@@ -55,8 +55,8 @@ fn agent_not_ready(agent: &AgentNode) -> Vec<String> {
 }
 
 fn member_ready(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
-    let mut reasons = context.cluster.consensus.not_ready();
-    reasons.extend(context.cluster.consensus.not_caught_up());
+    let mut reasons = context.cluster.consensus.not_ready_reasons();
+    reasons.extend(context.cluster.consensus.not_caught_up_reason());
     if context.stop.is_cancelled() {
         reasons.push(STOPPING.to_owned());
     }

@@ -64,7 +64,7 @@ pub(super) fn to_api(row: &Row<konsul_state::Session<'_>>) -> Session {
         name: session.name.to_owned(),
         node: session.node.to_owned(),
         lock_delay: session.lock_delay_ns,
-        behavior: session.behavior.word().to_owned(),
+        behavior: session.behavior.api_name().to_owned(),
         ttl: session.ttl.to_owned(),
         node_checks: owned(&session.node_checks),
         service_checks: session.service_checks.as_ref().map(|checks| checks.iter().map(of_service).collect()),

@@ -12,7 +12,7 @@ use crate::backup::{
 };
 use crate::cluster::audit::event;
 use crate::cluster::identity::JoinSetup;
-use crate::durable::unnamed_file;
+use crate::durable::create_unnamed_file;
 use crate::go_format::object::{self, FieldList, Object};
 use crate::http::audited::Attempt;
 use crate::http::context::{ApiRequest, Context};
@@ -28,7 +28,7 @@ use crate::metrics;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
 use konsul_api::archive::{
-    AclRestoreResponse, ArchiveInfo, BackupDestination, BackupKind, BackupReport, BackupSettings, BackupStatus,
+    AclRestoreResponse, ArchiveInfo, BackupDestination, BackupOperation, BackupReport, BackupSettings, BackupStatus,
     RestorablePeriod, RestoreResponse,
 };
 use konsul_state::{StateError, Store, View};
@@ -73,7 +73,7 @@ const ONLY: Param = Param::new("only", "`policy:NAME`, `role:NAME` or `token:ACC
 
 impl Object<'_> for BackupReport {
     fn fields(&mut self, list: &mut FieldList<'_>) {
-        let kinds = BackupKind::ALL.map(|kind| (kind.word(), kind));
+        let kinds = BackupOperation::ALL.map(|kind| (kind.as_str(), kind));
         list.choice("kind", &mut self.kind, &kinds, "The operation.");
         list.field("failed", &mut self.failed, "Whether the operation failed. The numbers are then ignored.");
         list.field("cause", &mut self.cause, "Why it failed. With a cause, it is a problem until it succeeds.");
@@ -153,7 +153,7 @@ async fn save(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let reader = consensus.clone();
     let made = context.tasks.spawn_blocking(move || {
         let view = reader.view(&permit)?;
-        let content = unnamed_file(&dir).map_err(failed("make a temporary file", &dir))?;
+        let content = create_unnamed_file(&dir).map_err(failed("make a temporary file", &dir))?;
         backup::create(&view, maker, content).map_err(|error| ApiError::refused(chain(&error)))
     });
     let made = made.await??;
@@ -301,9 +301,9 @@ async fn report(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Ap
     let node_id = consensus.identity().node_id;
     let time_ms = context.host.clock.wall().as_millis();
     let of_archive = match reported.kind {
-        BackupKind::Saved => Some(metrics::BackupKind::Saved),
-        BackupKind::Verified => Some(metrics::BackupKind::Verified),
-        BackupKind::Log | BackupKind::Settings => None,
+        BackupOperation::Saved => Some(metrics::BackupKind::Saved),
+        BackupOperation::Verified => Some(metrics::BackupKind::Verified),
+        BackupOperation::Log | BackupOperation::Settings => None,
     };
     let result = match of_archive {
         counted if reported.failed => {
@@ -384,7 +384,7 @@ async fn plan_restore(
         keys_before: view.key_count()?,
         keys: facts.keys.saturating_sub(*keys_left_out),
         keys_left_out: *keys_left_out,
-        index: view.applied()?.get(),
+        index: view.applied_index()?.get(),
         services: 0,
         tenants: 0,
         access_control,

@@ -7,7 +7,7 @@ use crate::backup::consul::container::{self, ArchiveError, Configuration, Limits
 use crate::backup::consul::state_file::{FileSummary, StateReader, StateWriter};
 use crate::backup::{self, Chunker};
 use crate::cluster::audit::event;
-use crate::durable::unnamed_file;
+use crate::durable::create_unnamed_file;
 use crate::http::audited::Attempt;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::body::Body;
@@ -55,7 +55,7 @@ async fn save(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let spooled = context.tasks.spawn_blocking(move || {
         let view = consensus.view(&permit)?;
         view.verify()?;
-        let index = view.applied()?;
+        let index = view.applied_index()?;
         let (state, written) = spool(&view, &dir)?;
         Ok::<_, ApiError>((state, written, index))
     });
@@ -68,7 +68,7 @@ async fn save(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 }
 
 fn spool(view: &View, dir: &Path) -> Result<(File, FileSummary), ApiError> {
-    let file = unnamed_file(dir).map_err(failed("make a temporary file", dir))?;
+    let file = create_unnamed_file(dir).map_err(failed("make a temporary file", dir))?;
     let failed = || failed("write a temporary file", dir);
     let mut writer = StateWriter::start(BufWriter::with_capacity(CHUNK_BYTES, &file)).map_err(failed())?;
     view.kv_each(b"", |entry| writer.record(&entry).map_err(failed()))?;
@@ -79,9 +79,9 @@ fn spool(view: &View, dir: &Path) -> Result<(File, FileSummary), ApiError> {
 fn meta(status: &Status, index: Index, written: FileSummary) -> Meta {
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let servers = status.members.iter().map(|member| Server {
-        suffrage: if member.voter { 0 } else { 1 },
+        suffrage: if member.is_voter { 0 } else { 1 },
         id: member.peer.id.to_string(),
-        address: member.peer.info.rpc.clone(),
+        address: member.peer.info.peer_address.clone(),
     });
     Meta {
         version: 1,
@@ -164,7 +164,7 @@ fn refused(error: &ArchiveError) -> ApiError {
 pub(crate) async fn receive(mut body: Upload, dir: &Path, bytes_max: u64) -> Result<File, ApiError> {
     let limit = Limit { bytes_max, advice: "Raise `http.restore_bytes_max` to accept it." };
     body.check(limit)?;
-    let file = unnamed_file(dir).map_err(failed("make a temporary file", dir))?;
+    let file = create_unnamed_file(dir).map_err(failed("make a temporary file", dir))?;
     let mut file = tokio::fs::File::from_std(file);
     let mut bytes = 0;
     while let Some(chunk) = body.next().await? {

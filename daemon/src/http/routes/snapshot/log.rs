@@ -5,11 +5,11 @@ use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, name, value};
-use crate::http::protocol::query::parse_duration;
+use crate::http::protocol::query::parse_nanos;
 use crate::http::route::{Acl, Handler, Method, Param, Route, RouteBuilder};
-use crate::raft::log_after;
+use crate::raft::applied_entries_after;
 use crate::raft_types::{Entry, EntryPayload};
-use konsul_state::{Digest, Index, VERSION_OF_SESSIONS, times_of};
+use konsul_state::{Digest, Index, VERSION_OF_SESSIONS, times_of_entry};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -37,7 +37,7 @@ fn entry_bytes(entry: &Entry) -> usize {
 
 async fn segment(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let after = request.query.uint("after")?.unwrap_or(0);
-    let every = request.query.first("every").map_or(Some(10_000_000_000), parse_duration);
+    let every = request.query.first("every").map_or(Some(10_000_000_000), parse_nanos);
     let every = every.and_then(|nanos| u64::try_from(nanos).ok()).map(Duration::from_nanos);
     let every = every.filter(|every| *every <= SEGMENT_INTERVAL_MAX);
     let every = every.ok_or_else(|| ApiError::bad_request("every: a duration up to 60s, as in 10s"))?;
@@ -65,12 +65,12 @@ async fn segment(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     }
     // Writes of keys are answered before the state is committed, and the segment ends where the state does.
     consensus.watches().until_acked_applied().await;
-    let something = consensus.watches().applied_at_least(Index::new(after + 1));
+    let something = consensus.watches().until_applied(Index::new(after + 1));
     let waited = tokio::select! {
         waited = timeout(every, something) => waited.is_ok(),
         () = context.stop.cancelled() => false,
     };
-    if !waited && consensus.watches().applied().get() <= after {
+    if !waited && consensus.watches().applied_index().get() <= after {
         return Ok(headers::ok(value::OCTETS, Body::EMPTY));
     }
     let entries = collect(context, after, every).await?;
@@ -85,7 +85,7 @@ async fn segment(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 
 async fn read(context: &Context, after: u64, bytes_max: usize) -> Result<Option<Vec<Entry>>, ApiError> {
     let consensus = context.cluster.consensus.clone();
-    let read = context.tasks.spawn_blocking(move || log_after(&consensus, after, bytes_max)).await;
+    let read = context.tasks.spawn_blocking(move || applied_entries_after(&consensus, after, bytes_max)).await;
     read?.map_err(|error| ApiError::refused(format!("read the log: {error}")))
 }
 
@@ -114,7 +114,7 @@ async fn collect(context: &Context, after: u64, every: Duration) -> Result<Vec<E
 async fn update_lag_metric(context: &Context, archived: u64) -> Result<(), ApiError> {
     let first = read(context, archived, 1).await?.unwrap_or_default();
     let command = first.first().and_then(|entry| match &entry.payload {
-        EntryPayload::Normal(proposal) => times_of(&proposal.0),
+        EntryPayload::Normal(proposal) => times_of_entry(&proposal.0),
         EntryPayload::Blank | EntryPayload::Membership(_) => None,
     });
     let since_ms = command.map_or_else(|| context.host.clock.wall().as_millis(), |times| times.wall_ms);

@@ -161,11 +161,11 @@ async fn propose(
     // A `get-or-empty` never fails. The other operations fail regardless of what it found.
     let fails =
         |op: u32| !matches!(planned.get(usize::try_from(op).unwrap_or(usize::MAX)), Some(PlannedOp::GetOrEmpty(_)));
-    failures.retain(|failure| fails(failure.op));
+    failures.retain(|failure| fails(failure.op_index));
     let failures = operation::with_reasons(failures, planned);
     if failures.is_empty() {
         // The next try must read a state that includes this change. If the state is not applied in time, the current one is used.
-        let applied = consensus.watches().applied_at_least(committed.index);
+        let applied = consensus.watches().until_applied(committed.index);
         tokio::time::timeout(APPLY_TIMEOUT, applied).await.unwrap_or(());
         return Ok(None);
     }
@@ -181,8 +181,8 @@ async fn read(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> Ap
             let (planned, places) = permissions::visible(&guard, planned);
             let denied = permissions::failures(&guard, &view, &planned)?;
             let ops = operation::resolve(&planned, &view)?;
-            let known_leader = context.leader_contact().known_leader;
-            let result = if denied.is_empty() { view.txn(&ops, PIECE_BYTES)? } else { Some(Err(denied)) };
+            let known_leader = context.leader_contact().is_leader_known;
+            let result = if denied.is_empty() { view.run_read_only_txn(&ops, PIECE_BYTES)? } else { Some(Err(denied)) };
             match result {
                 Some(result) => {
                     let explained =
@@ -201,7 +201,7 @@ async fn read(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> Ap
                 }
             }
         }
-        Err(failures) => respond(request, &Err(failures), Some(context.leader_contact().known_leader))?,
+        Err(failures) => respond(request, &Err(failures), Some(context.leader_contact().is_leader_known))?,
     };
     // There is no index, because a transaction cannot block.
     headers::add_last_contact(response.headers_mut(), context.leader_contact());

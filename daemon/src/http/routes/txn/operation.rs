@@ -125,7 +125,7 @@ pub(super) fn plan<'o>(ops: &'o [Op<'_>]) -> Result<Vec<PlannedOp<'o>>, Vec<TxnF
     for (n, op) in (0..).zip(ops) {
         match op.planned() {
             Ok(op) => planned.push(op),
-            Err(what) => failures.push(TxnFailure { op: n, what }),
+            Err(what) => failures.push(TxnFailure { op_index: n, what }),
         }
     }
     if failures.is_empty() { Ok(planned) } else { Err(failures) }
@@ -134,7 +134,9 @@ pub(super) fn plan<'o>(ops: &'o [Op<'_>]) -> Result<Vec<PlannedOp<'o>>, Vec<TxnF
 /// Adds the reasons to the failures of operations that had to fail.
 pub(super) fn with_reasons(mut failures: Vec<TxnFailure>, planned: &[PlannedOp<'_>]) -> Vec<TxnFailure> {
     for failure in &mut failures {
-        if let Some(PlannedOp::Fails { reason, .. }) = planned.get(usize::try_from(failure.op).unwrap_or(usize::MAX)) {
+        if let Some(PlannedOp::Fails { reason, .. }) =
+            planned.get(usize::try_from(failure.op_index).unwrap_or(usize::MAX))
+        {
             failure.what.clone_from(reason);
         }
     }
@@ -290,7 +292,7 @@ mod tests {
             {"KV":{"Verb":"nonsense","Key":"k"}},{"Node":{"Verb":"set"}}]"#;
         let ops = parse(body).unwrap();
         let failures = plan(&ops).unwrap_err();
-        let found: Vec<_> = failures.iter().map(|failure| (failure.op, failure.what.as_str())).collect();
+        let found: Vec<_> = failures.iter().map(|failure| (failure.op_index, failure.what.as_str())).collect();
         assert_eq!(found[0], (0, "Must provide key"));
         assert_eq!((found[1].0, found.len()), (3, 2));
     }
@@ -307,7 +309,7 @@ mod tests {
             ["missing session", "unknown KV verb \"none\""]
                 .map(|what| PlannedOp::Fails { key: b"k", reason: what.to_owned() })
         );
-        let failure = |op| TxnFailure { op, what: "as the log says it".to_owned() };
+        let failure = |op_index| TxnFailure { op_index, what: "as the log says it".to_owned() };
         let explained = with_reasons(vec![failure(0), failure(1)], &planned);
         assert_eq!((&*explained[0].what, &*explained[1].what), ("as the log says it", "missing session"));
     }

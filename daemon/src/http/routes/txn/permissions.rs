@@ -18,11 +18,11 @@ pub(super) fn failures(guard: &Guard, view: &View, planned: &[PlannedOp<'_>]) ->
     if guard.allows_all() {
         return Ok(failures);
     }
-    for (op, planned) in (0..).zip(planned) {
+    for (op_index, planned) in (0..).zip(planned) {
         match authorize(guard, view, planned) {
             Ok(()) => {}
             Err(denied) if matches!(denied.status(), StatusCode::FORBIDDEN | StatusCode::CONFLICT) => {
-                failures.push(TxnFailure { op, what: denied.to_string() })
+                failures.push(TxnFailure { op_index, what: denied.to_string() })
             }
             Err(error) => return Err(error),
         }
@@ -50,7 +50,7 @@ pub(super) fn visible<'o>(guard: &Guard, planned: Vec<PlannedOp<'o>>) -> (Vec<Pl
 /// Converts the positions in failures to those in the request.
 pub(super) fn remap_positions(failures: Vec<TxnFailure>, positions: &[u32]) -> Vec<TxnFailure> {
     let place = |op: u32| usize::try_from(op).ok().and_then(|op| positions.get(op).copied()).unwrap_or(op);
-    failures.into_iter().map(|failure| TxnFailure { op: place(failure.op), ..failure }).collect()
+    failures.into_iter().map(|failure| TxnFailure { op_index: place(failure.op_index), ..failure }).collect()
 }
 
 /// Returns a failure for every operation that would give a host the id or the name of another one without the permission for it.
@@ -60,12 +60,12 @@ pub(super) async fn identity_failures(
     ops: &[TxnOp<'_>],
 ) -> Result<Vec<TxnFailure>, ApiError> {
     let written: Vec<(u32, &Node<'_>)> =
-        (0..).zip(ops).filter_map(|(op, step)| Some((op, written_node(step)?))).collect();
+        (0..).zip(ops).filter_map(|(op_index, step)| Some((op_index, written_node(step)?))).collect();
     let nodes: Vec<&Node<'_>> = written.iter().map(|(_, node)| *node).collect();
     let mut failures = Vec::new();
     for (node, error) in permissions::new_identities(context, request, &nodes).await? {
-        let ops = written.iter().filter(|(_, written)| std::ptr::eq(*written, node)).map(|(op, _)| *op);
-        failures.extend(ops.map(|op| TxnFailure { op, what: error.to_string() }));
+        let ops = written.iter().filter(|(_, written)| std::ptr::eq(*written, node)).map(|(op_index, _)| *op_index);
+        failures.extend(ops.map(|op_index| TxnFailure { op_index, what: error.to_string() }));
     }
     Ok(failures)
 }

@@ -100,7 +100,7 @@ pub(super) fn encode(
             out.extend_from_slice(b"{\"Results\":null,\"Errors\":[");
             for (n, failure) in failures.iter().enumerate() {
                 out.extend_from_slice(if n > 0 { b",{\"OpIndex\":" } else { b"{\"OpIndex\":" });
-                json::number(&mut out, failure.op.into());
+                json::number(&mut out, failure.op_index.into());
                 out.extend_from_slice(b",\"What\":");
                 json::string(&mut out, failure.what.as_bytes());
                 out.push(b'}');
@@ -240,7 +240,8 @@ mod tests {
         let results = response.results.unwrap();
         assert_eq!((results[0].kv.value.as_slice(), results[1].kv.value.as_slice()), (&b"v"[..], &b""[..]));
         assert!(response.read.unwrap().known_leader);
-        let out = encode(&Err(vec![TxnFailure { op: 2, what: "key \"a\" exists".to_owned() }]), None, "dc1").unwrap();
+        let out =
+            encode(&Err(vec![TxnFailure { op_index: 2, what: "key \"a\" exists".to_owned() }]), None, "dc1").unwrap();
         let expected = r#"{"Results":null,"Errors":[{"OpIndex":2,"What":"key \"a\" exists"}]}"#;
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }

@@ -12,84 +12,95 @@ mod read;
 mod stamp;
 
 pub use forget::{EXCLUSIONS_MAX, ForgetHistory};
-pub(crate) use read::check_change;
+pub(crate) use read::check_change_readable;
 pub use read::{ChangeKind, KeyChange, OldValue, WriteInfo};
-pub(crate) use stamp::{check_record, restored_stamp};
+pub(crate) use stamp::{check_record_readable, restored_stamp};
 
 use super::record::RecordParts;
 use crate::author::KeepHistory;
 use crate::codec::DecodeError;
-use crate::history_state::{BYTES_MAX, Usage};
+use crate::history_state::{HISTORY_BYTES_MAX, HistoryBudget};
 use crate::schema::{KV, KV_CHANGES, KV_HISTORY, Tables};
 use crate::writes::Writes;
 use crate::{Index, StateError, View};
 use heed::RoTxn;
-use stamp::Stamp;
+use stamp::WriteStamp;
 
 /// Larger values are not kept.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 /// The number of kept changes of one key.
-const CHANGES_MAX: usize = 10;
+const CHANGES_PER_KEY_MAX: usize = 10;
 /// The age at which a change is removed.
 const RETENTION_MS: u64 = 30 * 24 * 3_600_000;
 /// The time in which the changes by one author count as one.
 const COALESCE_WINDOW_MS: u64 = 60_000;
 /// The number of expired changes that are removed with each log entry.
-const EXPIRED_MAX: usize = 100;
+const EXPIRED_PER_ENTRY_MAX: usize = 100;
 /// The approximate size of a row without its key and its value.
-const ROW_BYTES: usize = 200;
+const ROW_OVERHEAD_BYTES: usize = 200;
 /// The amount of data that is copied at a time while a tree is deleted.
-const CHUNK_KEYS: usize = 1_000;
-const CHUNK_BYTES: usize = 4 << 20;
+const COPY_CHUNK_KEYS: usize = 1_000;
+const COPY_CHUNK_BYTES: usize = 4 << 20;
 /// The version of a row.
 const ROW_VERSION: u8 = 1;
 const INDEX_BYTES: usize = 8;
 
 /// The effect of a write on the history.
-pub(super) struct Change {
+pub(super) struct HistoryEffect {
     /// The encoded stamp of the new value; empty before cluster version 4.
     pub(super) stamp: Vec<u8>,
-    pub(super) previous: Previous,
+    pub(super) previous: PreviousState,
 }
 
 /// The previous state of a key that a write ended.
-pub(super) enum Previous {
+pub(super) enum PreviousState {
     /// Nothing that is kept.
-    Nothing,
+    NotRecorded,
     /// The absence of a new key.
-    Absence,
+    KeyAbsent,
     /// A value. This is the record of the key before the write.
     Value(Vec<u8>),
     /// A key that its author created a moment ago, at this index.
-    NewKey(u64),
+    JustCreatedAt(u64),
 }
 
 /// Returns the effect of a write. `old` is the record of the key before it.
-pub(super) fn change(w: &Writes<'_>, index: Index, old: Option<&RecordParts<'_>>) -> Result<Change, StateError> {
+pub(super) fn effect_of_write(
+    w: &Writes<'_>,
+    index: Index,
+    old: Option<&RecordParts<'_>>,
+) -> Result<HistoryEffect, StateError> {
     if !w.history.is_on {
-        return Ok(Change { stamp: Vec::new(), previous: Previous::Nothing });
+        return Ok(HistoryEffect { stamp: Vec::new(), previous: PreviousState::NotRecorded });
     }
-    let continued = old.map(|old| recent_stamp(w, old)).transpose()?.flatten();
+    let continued = old.map(|old| recent_same_author_stamp(w, old)).transpose()?.flatten();
     let previous = match old {
-        Some(_) if continued.is_some() => Previous::Nothing,
-        Some(old) if refusal_of(old, 0, available_units(w)).is_none() => Previous::Value(old.record.to_vec()),
-        None if available_units(w) > 0 => Previous::Absence,
-        Some(_) | None => Previous::Nothing,
+        Some(_) if continued.is_some() => PreviousState::NotRecorded,
+        Some(old) if value_retention_refusal(old, 0, available_units(w)).is_none() => {
+            PreviousState::Value(old.record.to_vec())
+        }
+        None if available_units(w) > 0 => PreviousState::KeyAbsent,
+        Some(_) | None => PreviousState::NotRecorded,
     };
     // Later changes by the same author continue the one that is kept.
-    let change = continued.map_or_else(|| index.get(), |stamp| stamp.change);
-    Ok(Change { stamp: Stamp { change, times: w.times, author: &w.history.author }.encode(), previous })
+    let change_index = continued.map_or_else(|| index.get(), |stamp| stamp.change_index);
+    Ok(HistoryEffect {
+        stamp: WriteStamp { change_index, times: w.times, author: &w.history.author }.encode(),
+        previous,
+    })
 }
 
 /// Returns what the deletion of a key ends.
-pub(super) fn deletion(w: &Writes<'_>, old: &RecordParts<'_>) -> Result<Previous, StateError> {
+pub(super) fn state_before_deletion(w: &Writes<'_>, old: &RecordParts<'_>) -> Result<PreviousState, StateError> {
     if !w.history.is_on {
-        return Ok(Previous::Nothing);
+        return Ok(PreviousState::NotRecorded);
     }
-    Ok(match recent_stamp(w, old)?.filter(|stamp| stamp.change == old.head.create_index) {
-        Some(stamp) => Previous::NewKey(stamp.change),
-        None if refusal_of(old, 0, available_units(w)).is_none() => Previous::Value(old.record.to_vec()),
-        None => Previous::Nothing,
+    Ok(match recent_same_author_stamp(w, old)?.filter(|stamp| stamp.change_index == old.head.create_index) {
+        Some(stamp) => PreviousState::JustCreatedAt(stamp.change_index),
+        None if value_retention_refusal(old, 0, available_units(w)).is_none() => {
+            PreviousState::Value(old.record.to_vec())
+        }
+        None => PreviousState::NotRecorded,
     })
 }
 
@@ -98,21 +109,21 @@ pub(super) fn record_change(
     w: &mut Writes<'_>,
     index: Index,
     key: &[u8],
-    ended: Previous,
+    ended: PreviousState,
     kind: ChangeKind,
 ) -> Result<(), StateError> {
     match ended {
-        Previous::Nothing => Ok(()),
-        Previous::Absence => add(w, index, key, ChangeKind::Created, &[]),
-        Previous::Value(record) => add(w, index, key, kind, &record),
-        Previous::NewKey(created) => {
+        PreviousState::NotRecorded => Ok(()),
+        PreviousState::KeyAbsent => add_change(w, index, key, ChangeKind::Created, &[]),
+        PreviousState::Value(record) => add_change(w, index, key, kind, &record),
+        PreviousState::JustCreatedAt(created) => {
             w.indexes.set(KV_CHANGES, index.get());
             let row = row_key(created, key);
-            match kind_at(w, &row)? {
+            match change_kind_of_row(w, &row)? {
                 None => Ok(()),
-                Some(ChangeKind::Created) => remove(w, created, key),
+                Some(ChangeKind::Created) => remove_change(w, created, key),
                 // One transaction deleted and created the key, so the change has an older value.
-                Some(ChangeKind::Changed | ChangeKind::Deleted) => set_kind(w, &row, ChangeKind::Deleted),
+                Some(ChangeKind::Changed | ChangeKind::Deleted) => set_change_kind(w, &row, ChangeKind::Deleted),
             }
         }
     }
@@ -120,77 +131,77 @@ pub(super) fn record_change(
 
 /// Keeps all values of a tree that is about to be deleted, or none of them. Unlike the deletion of one key, it never continues an earlier
 /// change by the same author, so the tree can be restored as a whole.
-pub(super) fn delete_tree(w: &mut Writes<'_>, index: Index, prefix: &[u8]) -> Result<(), StateError> {
-    if !w.history.is_on || tree_refusal(w, prefix)?.is_some() {
+pub(super) fn record_tree_deletion(w: &mut Writes<'_>, index: Index, prefix: &[u8]) -> Result<(), StateError> {
+    if !w.history.is_on || tree_retention_refusal(w, prefix)?.is_some() {
         return Ok(());
     }
     let mut after: Option<Vec<u8>> = None;
     loop {
         let (mut chunk, mut bytes) = (Vec::new(), 0);
-        for record in w.tables.at(KV).under_after(&w.txn, prefix, after.as_deref())? {
+        for record in w.tables.at(KV).scan_prefix_after(&w.txn, prefix, after.as_deref())? {
             let (key, record) = record?;
             chunk.push((key.to_vec(), record.to_vec()));
             bytes += record.len();
-            if chunk.len() == CHUNK_KEYS || bytes >= CHUNK_BYTES {
+            if chunk.len() == COPY_CHUNK_KEYS || bytes >= COPY_CHUNK_BYTES {
                 break;
             }
         }
         let Some((last, _)) = chunk.last() else { return Ok(()) };
         after = Some(last.clone());
         for (key, old) in chunk {
-            add(w, index, &key, ChangeKind::Deleted, &old)?;
+            add_change(w, index, &key, ChangeKind::Deleted, &old)?;
         }
     }
 }
 
 /// Returns the reason why a write of this key, or a deletion of this tree, is refused because its old values cannot be kept; `None`: they
 /// can, or need not be.
-pub(super) fn refusal(w: &Writes<'_>, path: &[u8], is_tree: bool) -> Result<Option<String>, StateError> {
-    if w.history.keep != KeepHistory::Required {
+pub(super) fn retention_refusal(w: &Writes<'_>, path: &[u8], is_tree: bool) -> Result<Option<String>, StateError> {
+    if w.history.keep_old_values != KeepHistory::Required {
         return Ok(None);
     }
     if forget::has_exclusion(&w.tables, &w.txn, path, is_tree)? {
-        return Ok(Some(refused("no old values are kept here (`konsulctl kv forget --always`)")));
+        return Ok(Some(refusal_message("no old values are kept here (`konsulctl kv forget --always`)")));
     }
     if is_tree {
-        return Ok(tree_refusal(w, path)?.map(refused));
+        return Ok(tree_retention_refusal(w, path)?.map(refusal_message));
     }
     let old = w.tables.at(KV).get(&w.txn, path)?.map(RecordParts::decode).transpose().map_err(|e| KV.damaged(e))?;
-    Ok(old.and_then(|old| refusal_of(&old, 0, available_units(w))).map(refused))
+    Ok(old.and_then(|old| value_retention_refusal(&old, 0, available_units(w))).map(refusal_message))
 }
 
-fn refused(why: &str) -> String {
+fn refusal_message(why: &str) -> String {
     format!("nothing was changed, because the change could not be undone: {why}; to do it anyway, leave out `undoable`")
 }
 
 /// Returns the reason why the values of a tree cannot all be kept.
-fn tree_refusal(w: &Writes<'_>, prefix: &[u8]) -> Result<Option<&'static str>, StateError> {
-    let records = w.tables.at(KV).under(&w.txn, prefix)?.map(|record| Ok(record?.1));
-    refusal_of_all(records, available_units(w))
+fn tree_retention_refusal(w: &Writes<'_>, prefix: &[u8]) -> Result<Option<&'static str>, StateError> {
+    let records = w.tables.at(KV).scan_prefix(&w.txn, prefix)?.map(|record| Ok(record?.1));
+    values_retention_refusal(records, available_units(w))
 }
 
 /// Returns the reason why the values in these records cannot all be kept.
-fn refusal_of_all<'t>(
+fn values_retention_refusal<'t>(
     records: impl Iterator<Item = Result<&'t [u8], StateError>>,
     available: u64,
 ) -> Result<Option<&'static str>, StateError> {
     let mut units = 0;
     for record in records {
         let old = RecordParts::decode(record?).map_err(|e| KV.damaged(e))?;
-        if let Some(why) = refusal_of(&old, units, available) {
+        if let Some(why) = value_retention_refusal(&old, units, available) {
             return Ok(Some(why));
         }
-        units += Usage::units(old.record.len());
+        units += HistoryBudget::cost_in_units(old.record.len());
     }
     Ok(None)
 }
 
 /// Returns the reason why a value cannot be kept. `units` are spent for other values of the same command.
-fn refusal_of(old: &RecordParts<'_>, units: u64, available: u64) -> Option<&'static str> {
+fn value_retention_refusal(old: &RecordParts<'_>, units: u64, available: u64) -> Option<&'static str> {
     if old.value.len() > VALUE_BYTES_MAX {
         return Some("a value is larger than 1 MiB");
     }
-    let is_too_much = units + Usage::units(old.record.len()) > available;
+    let is_too_much = units + HistoryBudget::cost_in_units(old.record.len()) > available;
     is_too_much.then_some("too many values were replaced or deleted recently, or are now")
 }
 
@@ -202,22 +213,23 @@ impl View {
         keys: impl IntoIterator<Item = &'k [u8]>,
         cluster_ms: u64,
     ) -> Result<Option<String>, StateError> {
-        let available = Usage::load(&self.store.tables, &self.txn)?.available(cluster_ms, KeepHistory::Required);
+        let available =
+            HistoryBudget::load(&self.store.tables, &self.txn)?.available_units(cluster_ms, KeepHistory::Required);
         let records = keys.into_iter().filter_map(|key| self.store.tables.at(KV).get(&self.txn, key).transpose());
-        Ok(refusal_of_all(records, available)?.map(refused))
+        Ok(values_retention_refusal(records, available)?.map(refusal_message))
     }
 }
 
 fn available_units(w: &Writes<'_>) -> u64 {
-    w.history.usage.available(w.times.cluster_ms, w.history.keep)
+    w.history.budget.available_units(w.times.cluster_ms, w.history.keep_old_values)
 }
 
 /// Returns the stamp of a value if the same author wrote it less than a minute ago.
-fn recent_stamp<'t>(w: &Writes<'_>, old: &RecordParts<'t>) -> Result<Option<Stamp<'t>>, StateError> {
-    if w.history.keep == KeepHistory::Required {
+fn recent_same_author_stamp<'t>(w: &Writes<'_>, old: &RecordParts<'t>) -> Result<Option<WriteStamp<'t>>, StateError> {
+    if w.history.keep_old_values == KeepHistory::Required {
         return Ok(None);
     }
-    let stamp = Stamp::decode(old.stamp).map_err(|e| KV.damaged(e))?;
+    let stamp = WriteStamp::decode(old.stamp).map_err(|e| KV.damaged(e))?;
     Ok(stamp.filter(|stamp| {
         stamp.author == w.history.author.as_slice()
             && w.times.cluster_ms.saturating_sub(stamp.times.cluster_ms) < COALESCE_WINDOW_MS
@@ -225,51 +237,53 @@ fn recent_stamp<'t>(w: &Writes<'_>, old: &RecordParts<'t>) -> Result<Option<Stam
 }
 
 /// Adds a change, and removes older ones that are beyond the bounds. `old` is the record before the change; empty: the key was absent.
-fn add(w: &mut Writes<'_>, index: Index, key: &[u8], kind: ChangeKind, old: &[u8]) -> Result<(), StateError> {
+fn add_change(w: &mut Writes<'_>, index: Index, key: &[u8], kind: ChangeKind, old: &[u8]) -> Result<(), StateError> {
     let row = row_key(index.get(), key);
     w.indexes.set(KV_CHANGES, index.get());
-    let kept = kind_at(w, &row)?;
+    let kept = change_kind_of_row(w, &row)?;
     if (kept, kind) == (Some(ChangeKind::Created), ChangeKind::Deleted) {
         // A transaction created the key and deleted it.
-        return remove(w, index.get(), key);
+        return remove_change(w, index.get(), key);
     }
     if kept.is_some() {
         // A transaction changed the key twice. The first value that it ended is already kept.
-        return set_kind(w, &row, if kind == ChangeKind::Created { ChangeKind::Changed } else { kind });
+        return set_change_kind(w, &row, if kind == ChangeKind::Created { ChangeKind::Changed } else { kind });
     }
     if forget::has_exclusion(&w.tables, &w.txn, key, false)? {
         return Ok(());
     }
-    let stamp = Stamp { change: index.get(), times: w.times, author: &w.history.author }.encode();
-    let parts: [&[u8]; 3] = [&[ROW_VERSION, kind.number()], &stamp, old];
-    let bytes = size(key, parts.iter().map(|part| part.len()).sum());
-    while w.history.usage.bytes + bytes > BYTES_MAX && remove_oldest(w)? {}
-    let kept = indexes(&w.tables, &w.txn, key)?;
-    if kept.len() >= CHANGES_MAX {
-        remove(w, kept[0], key)?;
+    let stamp = WriteStamp { change_index: index.get(), times: w.times, author: &w.history.author }.encode();
+    let parts: [&[u8]; 3] = [&[ROW_VERSION, kind.tag()], &stamp, old];
+    let bytes = accounted_row_bytes(key, parts.iter().map(|part| part.len()).sum());
+    while w.history.budget.used_bytes + bytes > HISTORY_BYTES_MAX && remove_oldest(w)? {}
+    let kept = change_indexes_of_key(&w.tables, &w.txn, key)?;
+    if kept.len() >= CHANGES_PER_KEY_MAX {
+        remove_change(w, kept[0], key)?;
     }
     let before = w.tables.at(KV_HISTORY).get(&w.txn, key)?.unwrap_or_default().to_vec();
     w.put(KV_HISTORY, key, &[&before, &index.get().to_be_bytes()])?;
     w.put(KV_CHANGES, &row, &parts)?;
-    w.history.usage.spend(w.times.cluster_ms, Usage::units(old.len()));
-    w.history.usage.bytes += bytes;
+    w.history.budget.spend(w.times.cluster_ms, HistoryBudget::cost_in_units(old.len()));
+    w.history.budget.used_bytes += bytes;
     Ok(())
 }
 
 /// Removes changes that are older than 30 days. With each log entry only a limited number is removed.
-pub(crate) fn expire(w: &mut Writes<'_>) -> Result<(), StateError> {
-    for _ in 0..EXPIRED_MAX {
-        if w.history.usage.bytes == 0 {
+pub(crate) fn remove_expired(w: &mut Writes<'_>) -> Result<(), StateError> {
+    for _ in 0..EXPIRED_PER_ENTRY_MAX {
+        if w.history.budget.used_bytes == 0 {
             break;
         }
-        let oldest_ms = match w.history.oldest_ms {
+        let oldest_ms = match w.history.oldest_change_ms {
             Some(oldest_ms) => oldest_ms,
             None => match w.tables.at(KV_CHANGES).first(&w.txn)? {
-                Some((_, row)) => read::row(row).map_err(|e| KV_CHANGES.damaged(e))?.stamp.times.cluster_ms,
+                Some((_, row)) => {
+                    read::decode_change_row(row).map_err(|e| KV_CHANGES.damaged(e))?.stamp.times.cluster_ms
+                }
                 None => break,
             },
         };
-        w.history.oldest_ms = Some(oldest_ms);
+        w.history.oldest_change_ms = Some(oldest_ms);
         if w.times.cluster_ms.saturating_sub(oldest_ms) < RETENTION_MS || !remove_oldest(w)? {
             break;
         }
@@ -280,18 +294,18 @@ pub(crate) fn expire(w: &mut Writes<'_>) -> Result<(), StateError> {
 /// Removes the oldest change of all keys. Returns whether there was one.
 fn remove_oldest(w: &mut Writes<'_>) -> Result<bool, StateError> {
     let Some((row, _)) = w.tables.at(KV_CHANGES).first(&w.txn)? else { return Ok(false) };
-    let (index, key) = split(row)?;
+    let (index, key) = split_row_key(row)?;
     let key = key.to_vec();
-    remove(w, index, &key)?;
+    remove_change(w, index, &key)?;
     Ok(true)
 }
 
 /// Removes a change.
-fn remove(w: &mut Writes<'_>, index: u64, key: &[u8]) -> Result<(), StateError> {
+fn remove_change(w: &mut Writes<'_>, index: u64, key: &[u8]) -> Result<(), StateError> {
     let row = row_key(index, key);
     let length = w.tables.at(KV_CHANGES).get(&w.txn, &row)?.map(<[u8]>::len);
     let length = length.ok_or_else(|| KV_CHANGES.damaged(DecodeError::Invalid { what: "list of changes" }))?;
-    let mut left = indexes(&w.tables, &w.txn, key)?;
+    let mut left = change_indexes_of_key(&w.tables, &w.txn, key)?;
     left.retain(|other| *other != index);
     let left: Vec<u8> = left.into_iter().flat_map(u64::to_be_bytes).collect();
     w.delete(KV_CHANGES, &row)?;
@@ -300,13 +314,13 @@ fn remove(w: &mut Writes<'_>, index: u64, key: &[u8]) -> Result<(), StateError> 
     } else {
         w.put(KV_HISTORY, key, &[&left])?;
     }
-    w.history.usage.bytes = w.history.usage.bytes.saturating_sub(size(key, length));
-    w.history.oldest_ms = None;
+    w.history.budget.used_bytes = w.history.budget.used_bytes.saturating_sub(accounted_row_bytes(key, length));
+    w.history.oldest_change_ms = None;
     Ok(())
 }
 
 /// Returns the indexes of the kept changes of a key, oldest first.
-fn indexes(tables: &Tables, txn: &RoTxn<'_>, key: &[u8]) -> Result<Vec<u64>, StateError> {
+fn change_indexes_of_key(tables: &Tables, txn: &RoTxn<'_>, key: &[u8]) -> Result<Vec<u64>, StateError> {
     let record = tables.at(KV_HISTORY).get(txn, key)?.unwrap_or_default();
     let (indexes, rest) = record.as_chunks::<INDEX_BYTES>();
     if !rest.is_empty() {
@@ -316,14 +330,14 @@ fn indexes(tables: &Tables, txn: &RoTxn<'_>, key: &[u8]) -> Result<Vec<u64>, Sta
 }
 
 /// Returns the kind of the change in this row, if the row exists.
-fn kind_at(w: &Writes<'_>, row: &[u8]) -> Result<Option<ChangeKind>, StateError> {
-    let row = w.tables.at(KV_CHANGES).get(&w.txn, row)?.map(read::row).transpose();
+fn change_kind_of_row(w: &Writes<'_>, row: &[u8]) -> Result<Option<ChangeKind>, StateError> {
+    let row = w.tables.at(KV_CHANGES).get(&w.txn, row)?.map(read::decode_change_row).transpose();
     Ok(row.map_err(|e| KV_CHANGES.damaged(e))?.map(|row| row.kind))
 }
 
-fn set_kind(w: &mut Writes<'_>, row: &[u8], kind: ChangeKind) -> Result<(), StateError> {
+fn set_change_kind(w: &mut Writes<'_>, row: &[u8], kind: ChangeKind) -> Result<(), StateError> {
     let Some(old) = w.tables.at(KV_CHANGES).get(&w.txn, row)?.map(<[u8]>::to_vec) else { return Ok(()) };
-    w.put(KV_CHANGES, row, &[&[ROW_VERSION, kind.number()], &old[2..]])
+    w.put(KV_CHANGES, row, &[&[ROW_VERSION, kind.tag()], &old[2..]])
 }
 
 fn row_key(index: u64, key: &[u8]) -> Vec<u8> {
@@ -331,13 +345,13 @@ fn row_key(index: u64, key: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the log index and the key of a row.
-fn split(row: &[u8]) -> Result<(u64, &[u8]), StateError> {
+fn split_row_key(row: &[u8]) -> Result<(u64, &[u8]), StateError> {
     let parts = row.split_first_chunk::<INDEX_BYTES>();
     let (index, key) = parts.ok_or_else(|| KV_CHANGES.damaged(DecodeError::Invalid { what: "key" }))?;
     Ok((u64::from_be_bytes(*index), key))
 }
 
 /// Returns the size with which a row counts.
-fn size(key: &[u8], row_bytes: usize) -> u64 {
-    u64::try_from(ROW_BYTES + 2 * key.len() + row_bytes).expect("usize is at most 64 bits")
+fn accounted_row_bytes(key: &[u8], row_bytes: usize) -> u64 {
+    u64::try_from(ROW_OVERHEAD_BYTES + 2 * key.len() + row_bytes).expect("usize is at most 64 bits")
 }

@@ -1,8 +1,8 @@
 //! Reads the history of keys.
 
 use super::super::record::RecordParts;
-use super::stamp::Stamp;
-use super::{CHANGES_MAX, ROW_VERSION, forget, indexes, row_key, split};
+use super::stamp::WriteStamp;
+use super::{CHANGES_PER_KEY_MAX, ROW_VERSION, change_indexes_of_key, forget, row_key, split_row_key};
 use crate::codec::{DecodeError, Reader};
 use crate::indexes::TableIndexes;
 use crate::schema::{KV, KV_CHANGES, KV_HISTORY};
@@ -22,7 +22,7 @@ pub enum ChangeKind {
 }
 
 impl ChangeKind {
-    pub(super) const fn number(self) -> u8 {
+    pub(super) const fn tag(self) -> u8 {
         match self {
             ChangeKind::Created => 0,
             ChangeKind::Changed => 1,
@@ -30,10 +30,10 @@ impl ChangeKind {
         }
     }
 
-    fn of_number(number: u8) -> Result<ChangeKind, DecodeError> {
+    fn from_tag(number: u8) -> Result<ChangeKind, DecodeError> {
         let all = [ChangeKind::Created, ChangeKind::Changed, ChangeKind::Deleted];
-        let found = all.into_iter().find(|kind| kind.number() == number);
-        found.ok_or_else(|| DecodeError::unknown("kind of change", number, ChangeKind::Deleted.number()))
+        let found = all.into_iter().find(|kind| kind.tag() == number);
+        found.ok_or_else(|| DecodeError::unknown("kind of change", number, ChangeKind::Deleted.tag()))
     }
 }
 
@@ -52,7 +52,7 @@ pub struct WriteInfo<'v> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OldValue<'v> {
     /// When and by whom it was written. The index is the modify index that the key had.
-    pub written: WriteInfo<'v>,
+    pub write_info: WriteInfo<'v>,
     /// The flags of the client.
     pub flags: u64,
     /// The value.
@@ -67,7 +67,7 @@ pub struct KeyChange<'v> {
     /// The kind of the change.
     pub kind: ChangeKind,
     /// When and by whom the key was changed.
-    pub written: WriteInfo<'v>,
+    pub write_info: WriteInfo<'v>,
     /// The value that the change ended, if it was kept.
     pub old: Option<OldValue<'v>>,
 }
@@ -75,40 +75,45 @@ pub struct KeyChange<'v> {
 /// A row of the table of changes.
 pub(super) struct ChangeRow<'v> {
     pub(super) kind: ChangeKind,
-    pub(super) stamp: Stamp<'v>,
-    old: &'v [u8],
+    pub(super) stamp: WriteStamp<'v>,
+    old_record: &'v [u8],
 }
 
 /// Decodes a row of the table of changes.
-pub(super) fn row(row: &[u8]) -> Result<ChangeRow<'_>, DecodeError> {
+pub(super) fn decode_change_row(row: &[u8]) -> Result<ChangeRow<'_>, DecodeError> {
     let mut from = Reader::new(row);
-    from.version("version of a kept change", ROW_VERSION)?;
-    let kind = ChangeKind::of_number(from.u8("kind of change")?)?;
+    from.expect_version("version of a kept change", ROW_VERSION)?;
+    let kind = ChangeKind::from_tag(from.u8("kind of change")?)?;
     let stamp_and_old = from.rest();
     from.bytes("stamp")?;
-    let old = from.rest();
-    let stamp = Stamp::decode(&stamp_and_old[..stamp_and_old.len() - old.len()])?;
-    Ok(ChangeRow { kind, stamp: stamp.ok_or(DecodeError::Invalid { what: "stamp" })?, old })
+    let old_record = from.rest();
+    let stamp = WriteStamp::decode(&stamp_and_old[..stamp_and_old.len() - old_record.len()])?;
+    Ok(ChangeRow { kind, stamp: stamp.ok_or(DecodeError::Invalid { what: "stamp" })?, old_record })
 }
 
 /// Checks that this binary can read a row of the table of changes.
-pub(crate) fn check_change(record: &[u8]) -> Result<(), DecodeError> {
+pub(crate) fn check_change_readable(record: &[u8]) -> Result<(), DecodeError> {
     decode(0, b"", record).map(drop)
 }
 
-fn written<'v>(index: u64, stamp: Option<&Stamp<'v>>) -> Result<WriteInfo<'v>, DecodeError> {
-    let author = stamp.map(Stamp::author).transpose()?.unwrap_or_default();
+fn decode_write_info<'v>(index: u64, stamp: Option<&WriteStamp<'v>>) -> Result<WriteInfo<'v>, DecodeError> {
+    let author = stamp.map(WriteStamp::author).transpose()?.unwrap_or_default();
     Ok(WriteInfo { index: Index::new(index), time_ms: stamp.map(|stamp| stamp.times.wall_ms), author })
 }
 
 fn decode<'v>(index: u64, key: &'v [u8], record: &'v [u8]) -> Result<KeyChange<'v>, DecodeError> {
-    let row = row(record)?;
-    let old = if row.old.is_empty() { None } else { Some(RecordParts::decode(row.old)?) };
+    let row = decode_change_row(record)?;
+    let old = if row.old_record.is_empty() { None } else { Some(RecordParts::decode(row.old_record)?) };
     let old = old.map(|old| {
-        let written = written(old.head.modify_index, Stamp::decode(old.stamp)?.as_ref())?;
-        Ok::<_, DecodeError>(OldValue { written, flags: old.head.flags, value: old.value })
+        let write_info = decode_write_info(old.head.modify_index, WriteStamp::decode(old.stamp)?.as_ref())?;
+        Ok::<_, DecodeError>(OldValue { write_info, flags: old.head.flags, value: old.value })
     });
-    Ok(KeyChange { key, kind: row.kind, written: written(index, Some(&row.stamp))?, old: old.transpose()? })
+    Ok(KeyChange {
+        key,
+        kind: row.kind,
+        write_info: decode_write_info(index, Some(&row.stamp))?,
+        old: old.transpose()?,
+    })
 }
 
 impl View {
@@ -119,17 +124,17 @@ impl View {
 
     /// Returns the excluded key or prefix because of which the history keeps no old values of a key, or, with `is_tree`, of any key under
     /// a prefix.
-    pub fn kv_exclusion(&self, path: &[u8], is_tree: bool) -> Result<Option<&[u8]>, StateError> {
-        forget::exclusion(&self.store.tables, &self.txn, path, is_tree)
+    pub fn kv_history_exclusion(&self, path: &[u8], is_tree: bool) -> Result<Option<&[u8]>, StateError> {
+        forget::covering_exclusion(&self.store.tables, &self.txn, path, is_tree)
     }
 
     /// Returns when and by whom the value of a key was written; `None`: the key does not exist.
-    pub fn kv_written(&self, key: &[u8]) -> Result<Option<WriteInfo<'_>>, StateError> {
+    pub fn kv_write_info(&self, key: &[u8]) -> Result<Option<WriteInfo<'_>>, StateError> {
         let Some(record) = self.store.tables.at(KV).get(&self.txn, key)? else { return Ok(None) };
         let decode = || {
             let parts = RecordParts::decode(record)?;
-            let stamp = Stamp::decode(parts.stamp)?;
-            written(stamp.map_or(parts.head.modify_index, |stamp| stamp.change), stamp.as_ref())
+            let stamp = WriteStamp::decode(parts.stamp)?;
+            decode_write_info(stamp.map_or(parts.head.modify_index, |stamp| stamp.change_index), stamp.as_ref())
         };
         decode().map(Some).map_err(|e| KV.damaged(e))
     }
@@ -138,21 +143,21 @@ impl View {
     pub fn kv_history<'v>(&'v self, key: &'v [u8]) -> Result<Vec<KeyChange<'v>>, StateError> {
         let (tables, txn) = (&self.store.tables, &self.txn);
         let mut changes = Vec::new();
-        for index in indexes(tables, txn, key)?.into_iter().rev() {
+        for index in change_indexes_of_key(tables, txn, key)?.into_iter().rev() {
             if let Some(record) = tables.at(KV_CHANGES).get(txn, &row_key(index, key))? {
                 changes.push(decode(index, key, record).map_err(|e| KV_CHANGES.damaged(e))?);
             }
         }
-        let Some(current) = self.kv_written(key)? else { return Ok(changes) };
-        if let Some(newest) = changes.first_mut().filter(|newest| newest.written.index == current.index) {
+        let Some(current) = self.kv_write_info(key)? else { return Ok(changes) };
+        if let Some(newest) = changes.first_mut().filter(|newest| newest.write_info.index == current.index) {
             // The same author may have written the value again since.
-            newest.written = current;
+            newest.write_info = current;
             return Ok(changes);
         }
         let is_new = self.kv_get(key)?.0.is_some_and(|entry| entry.create_index == current.index);
         let kind = if is_new { ChangeKind::Created } else { ChangeKind::Changed };
-        changes.insert(0, KeyChange { key, kind, written: current, old: None });
-        changes.truncate(CHANGES_MAX);
+        changes.insert(0, KeyChange { key, kind, write_info: current, old: None });
+        changes.truncate(CHANGES_PER_KEY_MAX);
         Ok(changes)
     }
 
@@ -167,19 +172,19 @@ impl View {
         let rows = self.store.tables.at(KV_CHANGES).backwards_from(&self.txn, to)?;
         Ok(rows.map(|record| {
             let (row, record) = record?;
-            let (index, key) = split(row)?;
+            let (index, key) = split_row_key(row)?;
             decode(index, key, record).map_err(|e| KV_CHANGES.damaged(e))
         }))
     }
 
     /// Returns the index of the newest command that made the history forget something; at least 1.
-    pub fn kv_forgotten_index(&self) -> Result<Index, StateError> {
+    pub fn kv_history_forget_index(&self) -> Result<Index, StateError> {
         self.table_index(KV_HISTORY)
     }
 
     /// Returns the index of the newest kept change, or of the newest command that made the history forget something; at least 1.
     pub fn kv_changes_index(&self) -> Result<Index, StateError> {
         let indexes = TableIndexes::load(&self.store.tables, &self.txn)?;
-        Ok(Index::new(indexes.of(KV_CHANGES).max(indexes.of(KV_HISTORY)).max(1)))
+        Ok(Index::new(indexes.get(KV_CHANGES).max(indexes.get(KV_HISTORY)).max(1)))
     }
 }

@@ -4,42 +4,42 @@ use super::super::record::RecordParts;
 use crate::codec::{DecodeError, Reader, Writer};
 use crate::fields::{Decode, Encode, encoded};
 use crate::writes::Writes;
-use crate::{Author, Index, Times};
+use crate::{Author, CommandTimes, Index};
 
 /// A stamp is seldom longer.
-const USUAL_BYTES: usize = 64;
+const TYPICAL_STAMP_BYTES: usize = 64;
 
 /// The stamp of a value.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Stamp<'a> {
+pub(super) struct WriteStamp<'a> {
     /// The log index of the change. It is lower than that of the value if the same author replaced the value within a minute.
-    pub(super) change: u64,
+    pub(super) change_index: u64,
     /// The times at which the value was written.
-    pub(super) times: Times,
+    pub(super) times: CommandTimes,
     /// The encoded author. Most commands only compare it.
     pub(super) author: &'a [u8],
 }
 
-impl<'a> Stamp<'a> {
+impl<'a> WriteStamp<'a> {
     /// Decodes a stamp with its length; `None`: the value has none.
-    pub(super) fn decode(stamp: &'a [u8]) -> Result<Option<Stamp<'a>>, DecodeError> {
+    pub(super) fn decode(stamp: &'a [u8]) -> Result<Option<WriteStamp<'a>>, DecodeError> {
         if stamp.is_empty() {
             return Ok(None);
         }
         let mut from = Reader::new(Reader::new(stamp).bytes("stamp")?);
-        let change = from.u64("index of the change")?;
-        let times = Times::get(&mut from, "times")?;
-        Ok(Some(Stamp { change, times, author: from.rest() }))
+        let change_index = from.u64("index of the change")?;
+        let times = CommandTimes::get(&mut from, "times")?;
+        Ok(Some(WriteStamp { change_index, times, author: from.rest() }))
     }
 
     /// Encodes the stamp with its length.
     pub(super) fn encode(&self) -> Vec<u8> {
         // Each write of a key encodes a stamp, so neither buffer grows step by step.
-        let mut fields = Writer::over(Vec::with_capacity(USUAL_BYTES));
-        fields.u64(self.change);
+        let mut fields = Writer::from_buffer(Vec::with_capacity(TYPICAL_STAMP_BYTES));
+        fields.u64(self.change_index);
         self.times.put(&mut fields);
         fields.raw(self.author);
-        let mut to = Writer::over(Vec::with_capacity(USUAL_BYTES));
+        let mut to = Writer::from_buffer(Vec::with_capacity(TYPICAL_STAMP_BYTES));
         to.bytes(&fields.into_vec());
         to.into_vec()
     }
@@ -47,14 +47,14 @@ impl<'a> Stamp<'a> {
     pub(super) fn author(&self) -> Result<Author<'a>, DecodeError> {
         let mut from = Reader::new(self.author);
         let author = Author::get(&mut from, "author")?;
-        from.end("author")?;
+        from.expect_end("author")?;
         Ok(author)
     }
 }
 
 /// Checks that this binary can read the record of a key with its stamp.
-pub(crate) fn check_record(record: &[u8]) -> Result<(), DecodeError> {
-    let stamp = Stamp::decode(RecordParts::decode(record)?.stamp)?;
+pub(crate) fn check_record_readable(record: &[u8]) -> Result<(), DecodeError> {
+    let stamp = WriteStamp::decode(RecordParts::decode(record)?.stamp)?;
     stamp.map_or(Ok(()), |stamp| stamp.author().map(drop))
 }
 
@@ -63,5 +63,5 @@ pub(crate) fn restored_stamp(w: &Writes<'_>, index: Index) -> Vec<u8> {
     if !w.history.is_on {
         return Vec::new();
     }
-    Stamp { change: index.get(), times: w.times, author: &encoded(&Author::Restore) }.encode()
+    WriteStamp { change_index: index.get(), times: w.times, author: &encoded(&Author::Restore) }.encode()
 }

@@ -10,7 +10,7 @@ use crate::http::routes::acl::{
     absent, current_view, id_in_path, id_text, list_response, propose_change, read_body, read_response, requested_view,
 };
 use konsul_api::acl::BindingRule;
-use konsul_state::{AclBindTo, AclBinding, AclWrite, Row, View};
+use konsul_state::{AclBindType, AclBindingRule, AclWrite, Row, View};
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -31,21 +31,21 @@ pub(super) enum BindType {
 
 impl BindType {
     /// Returns the type and the bind name of a stored rule.
-    fn of<'r>(rule: &AclBinding<'r>) -> (Self, &'r str) {
-        match (rule.to, rule.name.strip_prefix(POLICY_PREFIX)) {
-            (AclBindTo::Role, Some(name)) => (Self::Policy, name),
-            (AclBindTo::Role, None) => (Self::Role, rule.name),
-            (AclBindTo::Service, _) => (Self::Service, rule.name),
-            (AclBindTo::Node, _) => (Self::Node, rule.name),
+    fn of<'r>(rule: &AclBindingRule<'r>) -> (Self, &'r str) {
+        match (rule.bind_type, rule.name.strip_prefix(POLICY_PREFIX)) {
+            (AclBindType::Role, Some(name)) => (Self::Policy, name),
+            (AclBindType::Role, None) => (Self::Role, rule.name),
+            (AclBindType::Service, _) => (Self::Service, rule.name),
+            (AclBindType::Node, _) => (Self::Node, rule.name),
         }
     }
 
-    fn to_stored(self, name: &str) -> (AclBindTo, String) {
+    fn to_stored(self, name: &str) -> (AclBindType, String) {
         match self {
-            Self::Service => (AclBindTo::Service, name.to_owned()),
-            Self::Role => (AclBindTo::Role, name.to_owned()),
-            Self::Node => (AclBindTo::Node, name.to_owned()),
-            Self::Policy => (AclBindTo::Role, format!("{POLICY_PREFIX}{name}")),
+            Self::Service => (AclBindType::Service, name.to_owned()),
+            Self::Role => (AclBindType::Role, name.to_owned()),
+            Self::Node => (AclBindType::Node, name.to_owned()),
+            Self::Policy => (AclBindType::Role, format!("{POLICY_PREFIX}{name}")),
         }
     }
 
@@ -72,8 +72,8 @@ impl Object<'_> for BindingRule {
     }
 }
 
-fn to_api(row: &Row<AclBinding<'_>>) -> BindingRule {
-    let AclBinding { id, description, method, selector, .. } = row.value;
+fn to_api(row: &Row<AclBindingRule<'_>>) -> BindingRule {
+    let AclBindingRule { id, description, method, selector, .. } = row.value;
     let (to, name) = BindType::of(&row.value);
     let kind = KINDS.iter().find(|(_, kind)| *kind == to).map(|(word, _)| (*word).to_owned());
     BindingRule {
@@ -168,7 +168,7 @@ pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResu
     let method = request.query.non_empty("authmethod").map(<[u8]>::to_vec);
     let list = move |view: &View| {
         let rows = view.acl_bindings()?;
-        let is_wanted = |method: &Vec<u8>, row: &Row<AclBinding<'_>>| method == row.value.method.as_bytes();
+        let is_wanted = |method: &Vec<u8>, row: &Row<AclBindingRule<'_>>| method == row.value.method.as_bytes();
         let wanted = rows.iter().filter(|row| method.as_ref().is_none_or(|method| is_wanted(method, row)));
         Ok(wanted.map(to_api).collect())
     };
@@ -204,7 +204,7 @@ async fn put(
 ) -> ApiResult {
     let invalid = |why: String| ApiError::refused(format!("Invalid Binding Rule: {why}"));
     let kind = KINDS.iter().find(|(word, _)| *word == wanted.bind_type).map(|(_, kind)| *kind);
-    let to = kind.ok_or_else(|| invalid("BindType is service, role, node or policy".to_owned()))?;
+    let bind_type = kind.ok_or_else(|| invalid("BindType is service, role, node or policy".to_owned()))?;
     if !wanted.selector.is_empty() {
         selector(&wanted.selector)?;
     }
@@ -223,21 +223,21 @@ async fn put(
         }
     }
     let example: String = parts.iter().map(|part| if let NamePart::Text(text) = part { text } else { "x" }).collect();
-    if !to.accepts(&wanted.bind_name, &example) {
+    if !bind_type.accepts(&wanted.bind_name, &example) {
         return Err(invalid(format!("BindName {:?} is not a valid name of a {}", wanted.bind_name, wanted.bind_type)));
     }
-    let (to, name) = to.to_stored(&wanted.bind_name);
-    let row = AclBinding {
+    let (bind_type, name) = bind_type.to_stored(&wanted.bind_name);
+    let row = AclBindingRule {
         id,
         description: &wanted.description,
         method: &wanted.auth_method,
         selector: &wanted.selector,
-        to,
+        bind_type,
         name: &name,
     };
     let is_there = |view: &View| Ok(is_new || view.acl_binding(&id)?.is_some());
     let what = format!("binding rule {} {}", id_text(id), if is_new { "created" } else { "changed" });
-    propose_change(context, request, &AclWrite::Binding(row), what, is_there).await?;
+    propose_change(context, request, &AclWrite::BindingRule(row), what, is_there).await?;
     let view = current_view(context).await?;
     let found = view.acl_binding(&id)?.ok_or(ApiError::UnknownToken)?;
     Ok(request.respond_json(&to_api(&found)))
@@ -248,7 +248,7 @@ pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiRe
     drop(current_view(context).await?);
     let id = id_in_path(request.path_suffix)?;
     let what = format!("binding rule {} deleted", id_text(id));
-    propose_change(context, request, &AclWrite::DeleteBinding(id), what, |_| Ok(true)).await?;
+    propose_change(context, request, &AclWrite::DeleteBindingRule(id), what, |_| Ok(true)).await?;
     Ok(request.json(b"true".to_vec()))
 }
 

@@ -16,7 +16,7 @@ use crate::http::routes::acl::{current_view, read_body};
 use crate::telemetry::chain;
 use konsul_api::acl::{Login, Policy, Token};
 use konsul_api::sync::lock;
-use konsul_state::{ANONYMOUS, AclToken, AclWrite, NodeIdentity, ServiceIdentity, View};
+use konsul_state::{ANONYMOUS_ACCESSOR, AclToken, AclWrite, NodeIdentity, ServiceIdentity, View};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
@@ -73,13 +73,13 @@ async fn exchange_token(context: &Context, request: &ApiRequest<'_>, wanted: &Lo
     let description = describe(wanted);
     let row = AclToken {
         accessor: accessor.into_bytes(),
-        secret: permissions::hash(secret_id.as_bytes()),
+        secret_hash: permissions::hash(secret_id.as_bytes()),
         description: &description,
-        sealed: &sealed,
+        sealed_secret: &sealed,
         is_local: !is_global,
         created_ms,
         expires_ms: if ttl.is_zero() { 0 } else { created_ms.saturating_add(konsul_api::time::millis(ttl)) },
-        method: &wanted.auth_method,
+        auth_method: &wanted.auth_method,
         ..granted
     };
     let token = to_api(&view, &row)?;
@@ -134,7 +134,7 @@ fn granted_token<'b>(view: &View, bound: &'b [Grant], datacenter: &'b str) -> Re
     for Grant { bind_type, name } in bound {
         match bind_type {
             BindType::Policy => token.policies.extend(Policy::id_of(view, name)?),
-            BindType::Role => token.roles.extend(view.acl_role_named(name)?),
+            BindType::Role => token.roles.extend(view.acl_role_id_by_name(name)?),
             BindType::Service => token.identities.services.push(ServiceIdentity { name, datacenters: Vec::new() }),
             BindType::Node => token.identities.nodes.push(NodeIdentity { name, datacenter }),
         }
@@ -149,8 +149,8 @@ fn granted_token<'b>(view: &View, bound: &'b [Grant], datacenter: &'b str) -> Re
 pub(super) async fn logout(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let view = current_view(context).await?;
     let accessor = context.cluster.access.guard(request.caller, &view)?.accessor();
-    let accessor = accessor.filter(|accessor| *accessor != ANONYMOUS).ok_or(ApiError::UnknownToken)?;
-    let is_of_login = view.acl_token(&accessor)?.is_some_and(|row| !row.value.method.is_empty());
+    let accessor = accessor.filter(|accessor| *accessor != ANONYMOUS_ACCESSOR).ok_or(ApiError::UnknownToken)?;
+    let is_of_login = view.acl_token(&accessor)?.is_some_and(|row| !row.value.auth_method.is_empty());
     drop(view);
     if !is_of_login {
         let text = "Permission denied: this token was not created by a login; delete it by its accessor".to_owned();

@@ -13,7 +13,7 @@ use crate::http::routes::acl::{
 };
 use crate::telemetry::chain;
 use konsul_api::acl::AuthMethod;
-use konsul_state::{AclMethod, AclWrite, Row, View};
+use konsul_state::{AclAuthMethod, AclWrite, Row, View};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -48,17 +48,21 @@ fn ttl_text(value: go::Value<'_>, place: FieldContext) -> Result<String, JsonErr
     if value.kind() != go::Kind::Number {
         return String::read(value, place);
     }
-    Ok(duration::text(Nanos::read(value, place)?.into()))
+    Ok(duration::format_like_go(Nanos::read(value, place)?.into()))
 }
 
-fn to_api(row: &Row<AclMethod<'_>>) -> AuthMethod {
-    let AclMethod { name, display_name, description, ttl_ms, is_global, config } = row.value;
+fn to_api(row: &Row<AclAuthMethod<'_>>) -> AuthMethod {
+    let AclAuthMethod { name, display_name, description, ttl_ms, is_global, config } = row.value;
     AuthMethod {
         name: name.to_owned(),
         kind: JWT.to_owned(),
         display_name: display_name.to_owned(),
         description: description.to_owned(),
-        max_token_ttl: if ttl_ms == 0 { String::new() } else { duration::text(Duration::from_millis(ttl_ms)) },
+        max_token_ttl: if ttl_ms == 0 {
+            String::new()
+        } else {
+            duration::format_like_go(Duration::from_millis(ttl_ms))
+        },
         token_locality: if is_global { GLOBAL.to_owned() } else { String::new() },
         config: serde_json::from_str(config).unwrap_or_default(),
         create_index: row.create_index.get(),
@@ -142,7 +146,7 @@ async fn put(context: &Context, request: &ApiRequest<'_>, wanted: AuthMethod, is
         return Err(invalid(format!("error checking {}: {}", method.source(), chain(&error))));
     }
     let config = wanted.config.to_string();
-    let row = AclMethod {
+    let row = AclAuthMethod {
         name: &wanted.name,
         display_name: &wanted.display_name,
         description: &wanted.description,
@@ -152,7 +156,7 @@ async fn put(context: &Context, request: &ApiRequest<'_>, wanted: AuthMethod, is
     };
     let is_there = |view: &View| Ok(is_new || view.acl_method(&wanted.name)?.is_some());
     let what = format!("auth method {} {}", wanted.name, if is_new { "created" } else { "changed" });
-    propose_change(context, request, &AclWrite::Method(row), what, is_there).await?;
+    propose_change(context, request, &AclWrite::AuthMethod(row), what, is_there).await?;
     let view = current_view(context).await?;
     let found = view.acl_method(&wanted.name)?.ok_or(ApiError::UnknownToken)?;
     Ok(request.respond_json(&to_api(&found)))
@@ -163,6 +167,6 @@ pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiRe
     drop(current_view(context).await?);
     let name = name_in_path(request)?;
     let what = format!("auth method {name} deleted, with the tokens of all who used it");
-    propose_change(context, request, &AclWrite::DeleteMethod(name), what, |_| Ok(true)).await?;
+    propose_change(context, request, &AclWrite::DeleteAuthMethod(name), what, |_| Ok(true)).await?;
     Ok(request.json(b"true".to_vec()))
 }
